@@ -1,6 +1,6 @@
-"""How fast is the database of examples/replicated_sql.py beside dqlite, and what does it cost to copy a large one?
+"""What does it cost to index or copy a large database of examples/sql_engine.py?
 
-`--what rates`: inserts per second on three nodes, in turns with `dqlite-benchmark` from PATH (Debian: go-dqlite).
+`--what index`: a table is filled, and gets an index under load. All settings are the defaults. Linux.
 `--what transfer`: a database is filled, and a fourth node joins under load. All settings are the defaults. Linux.
 `--what move`: one of four shards is filled, and moves from its leader to a fourth node under load on all shards. Linux.
 """
@@ -10,53 +10,40 @@ import asyncio
 import os
 import platform
 import re
-import shutil
-import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
-from runpy import run_path
-from statistics import median
 from typing import Any
 
 import msgspec
+from sql_loads import CREATE, ENGINE, VALUE_BYTES, Execute, new_insert
 from usage import peak_resident_bytes
 
 from aegis_replication import Client, Sharding, connect
-from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
+from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cluster import Cluster
 
-EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "replicated_sql.py"
-Execute = run_path(str(EXAMPLE))["Execute"]
-
 MEBIBYTE = 1024 * 1024
-KEY_BYTES, VALUE_BYTES = 32, 256
-CALLERS = (1, 64)
 FILL_ROWS, FILL_VALUE_BYTES = 128, 1000  # of each statement that fills the database
+INDEX_FILL_ROWS = 100_000
 LOAD_CALLERS, LOAD_PAUSE_SECONDS = 8, 0.01
 SHARDS, SHARD_FILL_ROWS = 4, 500
 TIMEOUT_SECONDS = 600.0
 
 CANDIDACY = re.compile(r"group=(\d+) .* role=candidate (.*)")  # in a node's log
 
-# The table and the statement of dqlite-benchmark.
-CREATE = "create table model (key text, value text, unique(key))"
-INSERT = "insert or replace into model (key, value) values (?, ?)"
-
 
 def main() -> None:
     """Measure what was asked for, and print it as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--what", choices=["rates", "transfer", "move"], default="rates")
-    parser.add_argument("--seconds", type=int, default=3, help="of each sample")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--what", choices=["index", "transfer", "move"], default="index")
     parser.add_argument("--state-mib", type=int, default=1024, help="of the database; the disk needs 8 times as much")
-    parser.add_argument("--rows", type=int, default=1_000_000, help="of the shard that moves")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="of the indexed table, or the moved shard")
     parser.add_argument("--after-seconds", type=int, default=30, help="for which the load continues after the transfer")
     parser.add_argument("--directory", type=Path, help="where the data goes; by default with the temporary files")
     asked = parser.parse_args()
@@ -65,14 +52,14 @@ def main() -> None:
         "cores": os.cpu_count(),
         "load_before": round(os.getloadavg()[0], 1),
     }
-    figures |= {"rates": _rates, "transfer": _transfer, "move": _move}[asked.what](asked)
+    figures |= {"index": _index, "transfer": _transfer, "move": _move}[asked.what](asked)
     print(msgspec.json.format(msgspec.json.encode(figures), indent=2).decode())
 
 
 @contextmanager
 def _cluster(asked: argparse.Namespace, sharding: Sharding | None = None) -> Iterator[LocalProcesses]:
     """Run three nodes with the example's machine, and remove their data at the end."""
-    options = ["--state-machine", f"{EXAMPLE}:sql"]
+    options = ["--state-machine", ENGINE]
     if sharding:
         options += ["--log-level", "debug"]  # adds only the changes of shards' roles and members
     with (
@@ -84,65 +71,50 @@ def _cluster(asked: argparse.Namespace, sharding: Sharding | None = None) -> Ite
         yield cluster
 
 
-async def _insert(db: Client, shard: int | None = None) -> None:
-    """Insert a row with a random key."""
-    await db.call(Execute(INSERT, (os.urandom(KEY_BYTES // 2).hex(), "v" * VALUE_BYTES)), shard=shard)
+async def _insert_until(over: asyncio.Event, db: Client, answered: list[float], shard: int | None = None) -> None:
+    """Insert rows with pauses, and add the time of each reply to `answered`."""
+    while not over.is_set():
+        await db.call(new_insert(), shard=shard)
+        answered.append(time.monotonic())
+        await asyncio.sleep(LOAD_PAUSE_SECONDS)
 
 
-# --- rates -----------------------------------------------------------------------------------------------------------
+# --- an index --------------------------------------------------------------------------------------------------------
 
 
-def _rates(asked: argparse.Namespace) -> dict[str, Any]:
-    """Return the median rate of each system and number of callers. Each sample has a new cluster."""
-    systems = {"aegis": _aegis_rate} | ({"dqlite": _dqlite_rate} if shutil.which("dqlite-benchmark") else {})
-    samples: dict[str, dict[int, list[int]]] = {name: {callers: [] for callers in CALLERS} for name in systems}
-    for _ in range(asked.rounds):
-        for callers in CALLERS:
-            for name, measure in systems.items():
-                samples[name][callers].append(round(measure(asked, callers)))
-    rates = {name: {callers: median(each) for callers, each in samples[name].items()} for name in systems}
-    return {"inserts_per_second": rates, "samples": samples, "left_out": sorted({"dqlite"} - systems.keys())}
-
-
-def _aegis_rate(asked: argparse.Namespace, callers: int) -> float:
-    """Return the inserts per second of so many tasks of one client."""
-
-    async def call_until(db: Client, end: float) -> int:
-        count = 0
-        while time.monotonic() < end:
-            await _insert(db)
-            count += 1
-        return count
-
-    async def measure(url: str) -> float:
-        async with connect(url, timeout=TIMEOUT_SECONDS) as db:
-            await db.call(Execute(CREATE))
-            start = time.monotonic()
-            counts = await asyncio.gather(*(call_until(db, start + asked.seconds) for _ in range(callers)))
-            return sum(counts) / (time.monotonic() - start)
-
+def _index(asked: argparse.Namespace) -> dict[str, Any]:
+    """Return the figures of a large table that gets an index under load."""
     with _cluster(asked) as cluster:
-        return asyncio.run(measure(cluster.url))
+        return asyncio.run(_fill_and_index(cluster, asked.rows))
 
 
-def _dqlite_rate(asked: argparse.Namespace, callers: int) -> float:
-    """Return the successful inserts per second of so many workers, which run in the process of dqlite's leader."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    driver = ["--driver", "--cluster", ",".join(addresses), "--duration", str(asked.seconds), "--workers", str(callers)]
-    driver += ["--key-size", str(KEY_BYTES), "--value-size", str(VALUE_BYTES)]
-    with tempfile.TemporaryDirectory(prefix="dqlite-", dir=asked.directory) as root, ExitStack() as stack:
-        nodes = []
-        for address in addresses:
-            role = driver if address == addresses[0] else ["--join", addresses[0]]
-            command = ["dqlite-benchmark", "--dir", root, "--db", address, *role]
-            nodes.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)))
-            stack.callback(nodes[-1].kill)
-            time.sleep(0.5)  # one joins at a time
-        if nodes[0].wait(TIMEOUT_SECONDS):
-            raise SystemExit("dqlite-benchmark has failed")
-        # Each worker's file begins with "n 210", the number of its successes.
-        results = Path(root, addresses[0], "results").glob("*-exec-*")
-        return sum(int(path.read_text().split(maxsplit=2)[1]) for path in results) / asked.seconds
+async def _fill_and_index(cluster: LocalProcesses, rows: int) -> dict[str, Any]:
+    """Fill a table with text in a scattered order, index it under load, and return the figures."""
+    fill = """
+        with recursive numbers (n) as (select ? union all select n + 1 from numbers limit ?)
+        insert into filling select printf('%032x', n * 2654435761 % 4294967296) from numbers
+    """
+    first_term, answered, over = cluster.terms()[1], list[float](), asyncio.Event()
+    async with connect(cluster.url, timeout=TIMEOUT_SECONDS) as db, asyncio.TaskGroup() as tasks:
+        await db.call(Execute(CREATE))
+        await db.call(Execute("create table filling (value text)"))
+        for _ in range(LOAD_CALLERS):
+            tasks.create_task(_insert_until(over, db, answered))
+        for first in range(0, rows, INDEX_FILL_ROWS):
+            await db.call(Execute(fill, (first, min(INDEX_FILL_ROWS, rows - first))))
+        print(f"{rows:,} rows written", file=sys.stderr)
+        start = time.monotonic()
+        await db.call(Execute("create index by_value on filling (value)"))
+        seconds = time.monotonic() - start
+        over.set()
+    await asyncio.to_thread(cluster.wait_caught_up)
+    return {
+        "rows": rows,
+        "index_seconds": round(seconds, 1),
+        "elections": cluster.terms()[1] - first_term,
+        "longest_gap_ms": round(1000 * max(later - earlier for earlier, later in pairwise(answered))),
+        "peak_resident_mib": {name: peak_resident_bytes(node.pid) // MEBIBYTE for name, node in cluster.nodes.items()},
+    }
 
 
 # --- a transfer ------------------------------------------------------------------------------------------------------
@@ -159,19 +131,13 @@ async def _fill_and_join(cluster: LocalProcesses, asked: argparse.Namespace) -> 
     answered: list[float] = []
     over = asyncio.Event()
 
-    async def load() -> None:
-        while not over.is_set():
-            await _insert(db)
-            answered.append(time.monotonic())
-            await asyncio.sleep(LOAD_PAUSE_SECONDS)
-
     first_term = cluster.terms()[1]
     async with connect(cluster.url, timeout=TIMEOUT_SECONDS) as db, asyncio.TaskGroup() as tasks:
         await db.call(Execute(CREATE))
         await _fill(db, asked.state_mib)
         filled_term = cluster.terms()[1]
         for _ in range(LOAD_CALLERS):
-            tasks.create_task(load())
+            tasks.create_task(_insert_until(over, db, answered))
         seconds = await asyncio.to_thread(_join, cluster, "n4")
         await asyncio.sleep(asked.after_seconds)
         over.set()
@@ -235,12 +201,6 @@ async def _fill_and_move(cluster: LocalProcesses, asked: argparse.Namespace) -> 
     """Fill the first shard, move its leader's replica to a new node under load, and return the figures."""
     over = asyncio.Event()
 
-    async def load(shard: int) -> None:
-        while not over.is_set():
-            await _insert(db, shard)
-            answered[shard].append(time.monotonic())
-            await asyncio.sleep(LOAD_PAUSE_SECONDS)
-
     def peak_mib() -> dict[str, int]:
         return {name: peak_resident_bytes(node.pid) // MEBIBYTE for name, node in cluster.nodes.items()}
 
@@ -257,7 +217,7 @@ async def _fill_and_move(cluster: LocalProcesses, asked: argparse.Namespace) -> 
         [row] = [row for row in (await asyncio.to_thread(cluster.wait_at_rest)).shards if row.id == large]
         filled, peaks_before, start = _candidacies(cluster), peak_mib(), time.monotonic()
         for shard in [*answered] * (LOAD_CALLERS // SHARDS):
-            tasks.create_task(load(shard))
+            tasks.create_task(_insert_until(over, db, answered[shard], shard))
         await manager.move(large, row.voters[0], "n4")
         seconds = time.monotonic() - start
         await asyncio.sleep(asked.after_seconds)
