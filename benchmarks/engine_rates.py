@@ -27,6 +27,7 @@ from aegis_replication import Client, connect
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
 
 TIMEOUT_SECONDS = 600.0
+WARM_UP_SECONDS = 0.1
 
 Rates = dict[str, float]  # per second, by load
 Loads = dict[str, tuple[Callable[[], Any], int]]  # by name: the function that makes a request, and how many callers
@@ -45,7 +46,7 @@ def main() -> None:
     parser.add_argument(
         "--parts", nargs="+", choices=(parts := ["quick", "dqlite", "readers", "duckdb"]), default=parts
     )
-    parser.add_argument("--seconds", type=int, default=3, help="of each sample of SQLite")
+    parser.add_argument("--seconds", type=int, default=2, help="of each sample of SQLite")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--directory", type=Path, help="where the data goes; by default with the temporary files")
     asked = parser.parse_args()
@@ -93,6 +94,8 @@ def _sql_rates(machine: str, nodes: int, loads: Loads, seconds: int, root: Path)
         async with connect(url, timeout=TIMEOUT_SECONDS) as db:
             await db.call(Execute(sql_loads.CREATE))
             await db.call(Execute(sql_loads.CREATE_READ_TABLE))
+            for load in loads.values():
+                await _rate(db, *load, WARM_UP_SECONDS)
             return {name: await _rate(db, *load, seconds) for name, load in loads.items()}
 
     with LocalProcesses(root, count=nodes, options=["--state-machine", machine]) as cluster:
@@ -101,7 +104,7 @@ def _sql_rates(machine: str, nodes: int, loads: Loads, seconds: int, root: Path)
         return asyncio.run(measure(cluster.url))
 
 
-async def _rate(db: Client, new_request: Callable[[], Any], callers: int, seconds: int) -> float:
+async def _rate(db: Client, new_request: Callable[[], Any], callers: int, seconds: float) -> float:
     """Return the requests per second of so many tasks."""
     send, start = db.call if isinstance(new_request(), Execute) else db.query, time.monotonic()
 

@@ -51,6 +51,7 @@ class SqlEngine(TransactionalEngine):
         self.db = Writer(self.path)
         # Leave WAL checkpoints to this connection: before SQLite 3.51.3, those of another can lose commits.
         self.db.executescript("pragma journal_mode = wal; pragma synchronous = normal; pragma fullfsync = on")
+        self.db.execute("pragma wal_autocheckpoint = 4000")  # pages; commands wait for the flushes of each
         self.db.execute("create table if not exists aegis_metadata (key primary key, value) without rowid")
         self.idle = SimpleQueue[Reader]()
         for _ in range(self.readers):

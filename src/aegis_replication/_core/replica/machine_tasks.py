@@ -42,6 +42,7 @@ class MachineTasks(MachineBase):
         self._results: deque[Sequence[Any]] = deque()  # of the next entries with commands
         # Returns the committed entries that the next batch may hold. Commands sets it.
         self.next_entries: Callable[[], Iterable[Entry]] = tuple
+        self.may_defer: Callable[[], bool] = bool  # whether that batch may start late. Commands sets it too
         # Why this replica isn't compared with the others; "" if it is.
         self.not_compared = "" if threaded.has_digest else f"the {threaded.inner.kind} engine has no digest method"
         self.is_loaded = False
@@ -53,7 +54,9 @@ class MachineTasks(MachineBase):
         self, lane: Lane, purpose: Purpose, run: Callable[[], Any], then: Callable[[MachineTaskDone, Effects], None]
     ) -> None:
         """Have the host call `run`, and call `then` in a later turn."""
-        self._unsent.append(task := MachineTask(self._group, self._threaded, lane, purpose, run))
+        is_deferrable = purpose is Purpose.COMMAND and self.may_defer()
+        task = MachineTask(self._group, self._threaded, lane, purpose, run, is_deferrable=is_deferrable)
+        self._unsent.append(task)
         self._running[task] = then
 
     def collect(self, effects: Effects) -> None:

@@ -2,9 +2,8 @@
 
 import inspect
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from typing import Any, Union
+from typing import Any, Final, Union
 
 import msgspec
 
@@ -17,6 +16,8 @@ from aegis_replication.errors import CommandFailed, InvalidArgument
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.storage_engine import Command, StorageEngine
+
+_NOT_ENCODED: Final = (int, Failure, type(None))
 
 
 class Handlers:
@@ -50,8 +51,10 @@ def _run(method: Callable[[Any], Any], request: Any) -> Any:
         return Failure(FAILED, (refusal.kind, refusal.message))
     finally:
         record_handler(began_at)
-    if not isinstance(result, int | Failure | None):
-        with suppress(Exception):  # OwnMachine reports a result that can't be sent
-            return msgspec.Raw(encode_query(result))  # as in a request, NumPy's numbers become Python's
-    # OwnMachine would run a generator as the steps of a command, but reports a generator expression as unsendable.
-    return (each for each in result) if inspect.isgenerator(result) else result
+    if isinstance(result, _NOT_ENCODED):
+        return result
+    try:
+        return msgspec.Raw(encode_query(result))  # as in a request, NumPy's numbers become Python's
+    except Exception:
+        # OwnMachine reports a result that can't be sent, but would run a function's generator as a command's steps.
+        return (each for each in result) if inspect.isgenerator(result) else result

@@ -3,7 +3,7 @@
 * `turn_driver` decides when turns run, with `turn_scheduler`. Read it first.
 * `log_work` writes, flushes, marks and maintains the log.
 * `snapshot_work` saves, sends and receives snapshots, and runs `store_work` for a disk store.
-* `machine_threads` runs storage engines, with `gil_gate`. The simulator replaces both, so they use real threads.
+* `machine_threads` runs storage engines, with `task_queue` and `gil_gate`. The simulator replaces these real threads.
 * `legacy` serves snapshots to the backup clients of releases up to 0.2.0.
 
 Each part is given an event loop and a clock. It must read no other clock, start threads only through the loop's

@@ -40,8 +40,7 @@ def is_gil_free(sleep_seconds: float, is_needed: Callable[[], bool]) -> bool:
 class _Occupant:
     """What is known of the thread of a running task."""
 
-    def __init__(self) -> None:
-        self._cpu_ns, self._used_at, self._exempt_until = -1, 0.0, 0.0
+    _cpu_ns, _used_at, _exempt_until = -1, 0.0, 0.0
 
     def may_want_gil(self, thread: int) -> bool:
         """Return False if the living `thread` is blocked, or has lately computed while this thread held the GIL."""
@@ -68,7 +67,8 @@ class GilGate:
         self.limit = 3 if sys.getswitchinterval() <= _SHORT_INTERVAL_SECONDS else 2
         self._occupants: dict[int, _Occupant] = {}  # by thread
         self._wary_until = 0.0
-        self._has_left = threading.Condition()  # guards `_occupants`
+        self._lock = threading.Lock()  # guards `_occupants`
+        self._has_left = threading.Condition(self._lock)
         self._entrance = threading.Lock()  # one at a time, so that each decision includes the task before
 
     def enter(self, is_wanted: Callable[[], bool]) -> None:
@@ -80,14 +80,15 @@ class GilGate:
                         break
                     if not self._has_left.wait(_IDLE_SECONDS / 3):
                         self._wary_until = system_time() + _WARY_SECONDS
-            with self._has_left:
+            with self._lock:
                 self._occupants[threading.get_ident()] = _Occupant()
 
     def leave(self) -> None:
         """Record that this thread's task has ended."""
-        with self._has_left:
+        with self._lock:
             del self._occupants[threading.get_ident()]
-            self._has_left.notify()
+            if self._entrance.locked():
+                self._has_left.notify()
 
     @property
     def _sleep_seconds(self) -> float:

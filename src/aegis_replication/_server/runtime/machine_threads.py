@@ -7,8 +7,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from queue import SimpleQueue
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
+
+import msgspec
 
 from aegis_replication._base.clock import now_ms, system_time
 from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
@@ -18,6 +19,7 @@ from aegis_replication._base.timed_thread import TimedThread
 from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._server.runtime.gil_gate import GilGate
+from aegis_replication._server.runtime.task_queue import TaskQueue
 from aegis_replication.errors import Overloaded
 from aegis_replication.state_machine._threaded import ThreadedMachine
 
@@ -26,6 +28,16 @@ log = logging.getLogger("aegis.node")
 STOP_SECONDS: Final = 10.0
 """How long a node's stop waits for the running methods of its engines, and for `close`."""
 
+WAIT_SECONDS: Final = 0.005
+"""How long the event loop waits at most for quick tasks. A thread that is busy in Python can delay it as long."""
+
+QUICK_SECONDS: Final = 0.001
+"""The tasks of a lane count as quick if its last one took less."""
+
+DEFER_SECONDS: Final = 0.01
+"""How long a follower that serves no queries defers a short batch, so that the next one has several entries."""
+
+_SERVING_MS: Final = 60_000.0  # for which a replica counts as serving queries after one
 _JOIN_SECONDS: Final = 0.1  # of one wait for a thread, which can't be cancelled
 _BUCKETS_SECONDS: Final = (0.0001, 0.001, *LONG_BUCKETS_SECONDS)
 
@@ -40,7 +52,7 @@ class TaskRunner(Protocol):
         """Drop the waiting tasks of one group or all, wait for the running ones, and close the machines."""
 
 
-class RunningTask(NamedTuple):
+class RunningTask(msgspec.Struct, frozen=True):
     """A task that a thread is running."""
 
     task: MachineTask
@@ -52,9 +64,10 @@ class RunningTask(NamedTuple):
 class _Lane:
     """A queue of tasks, each with the time at which it was taken, and the threads that serve it."""
 
-    def __init__(self) -> None:
-        self.tasks: SimpleQueue[tuple[MachineTask, float] | None] = SimpleQueue()  # None ends one thread
+    def __init__(self, threads: int) -> None:
+        self.tasks = TaskQueue[tuple[MachineTask, float]](threads)
         self.threads: list[TimedThread] = []
+        self.last_seconds = inf  # that its last task took; inf also while one is overdue
 
 
 class _ReplicaThreads:
@@ -64,6 +77,7 @@ class _ReplicaThreads:
         self.group, self.threaded = group, threaded
         self.lanes: dict[Lane, _Lane] = {}
         self.durations: dict[str, Histogram] = {}
+        self.queried_ms = -inf
 
     @property
     def threads(self) -> list[TimedThread]:
@@ -78,8 +92,7 @@ class _ReplicaThreads:
         """Let each thread end after its running task."""
         self.threaded.is_stopping = True
         for lane in self.lanes.values():
-            for _ in lane.threads:
-                lane.tasks.put(None)
+            lane.tasks.close()
 
 
 class MachineThreads:
@@ -92,8 +105,9 @@ class MachineThreads:
         self._replicas: dict[GroupId, _ReplicaThreads] = {}
         self._gate = GilGate()
         self._running: dict[TimedThread, RunningTask] = {}
+        self._to_wake: dict[_Lane, None] = {}  # the lanes with new tasks
         self._done: deque[MachineTaskDone] = deque()
-        self._is_waking = False
+        self._is_delivery_due = False
 
     @property
     def running(self) -> list[RunningTask]:
@@ -117,36 +131,64 @@ class MachineThreads:
             replica = self._replicas[task.group] = _ReplicaThreads(task.group, task.threaded)
         name, count = task.threads
         if (lane := replica.lanes.get(name)) is None:
-            lane = replica.lanes[name] = _Lane()
+            lane = replica.lanes[name] = _Lane(count)
             for _ in range(count):
                 thread = TimedThread(target=self._serve, args=(replica, name), daemon=True)
                 thread.name = f"aegis-{name}-{task.group}"
                 thread.start()
                 lane.threads.append(thread)
-        lane.tasks.put((task, now_ms()))
+        lane.tasks.put((task, taken_ms := now_ms()))
+        if task.lane == "reader":
+            replica.queried_ms = taken_ms
+        elif task.is_deferrable and lane.last_seconds < DEFER_SECONDS and taken_ms - replica.queried_ms > _SERVING_MS:
+            self._loop.call_later(DEFER_SECONDS, lane.tasks.wake_all)
+            return
+        if not self._to_wake:
+            self._loop.call_soon(self._wake_lanes)
+        self._to_wake[lane] = None
+
+    def _wake_lanes(self) -> None:
+        """Start the new tasks, and wait briefly for the quick ones. Those get one thread, unless they prove slow.
+
+        Threads that run beside each other or the event loop pass the GIL at each native call, which costs more than a
+        quick task does.
+        """
+        lanes, self._to_wake = self._to_wake, {}
+        self._is_delivery_due, deadline = True, system_time() + WAIT_SECONDS
+        for lane in lanes:
+            if lane.last_seconds < QUICK_SECONDS and (seconds := deadline - system_time()) > 0:
+                if lane.tasks.wake_one().acquire(timeout=seconds):
+                    continue
+                lane.last_seconds = inf
+            lane.tasks.wake_all()
+        self._deliver()
 
     def _serve(self, replica: _ReplicaThreads, name: Lane) -> None:
         """Run the tasks of a lane until it ends."""
-        while (taken := replica.lanes[name].tasks.get()) is not None:
-            self._done.append(self._run_if_wanted(replica, *taken))
-            del taken  # an idle thread must not keep a task's data
-            if not self._is_waking:
-                self._is_waking = True
+        thread, lane = threading.current_thread(), replica.lanes[name]
+        assert isinstance(thread, TimedThread), f"{thread.name} belongs to no lane"
+        for task, taken_ms in lane.tasks:
+            self._done.append(self._run_if_wanted(replica, lane, thread, task, taken_ms))
+            del task  # an idle thread must not keep a task's data
+            if not self._is_delivery_due:
+                self._is_delivery_due = True
                 with suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(self._deliver)
         if name == "writer":
-            self._close_machine(replica)
+            self._close_machine(replica, thread)
 
-    def _close_machine(self, replica: _ReplicaThreads) -> None:
+    def _close_machine(self, replica: _ReplicaThreads, writer: TimedThread) -> None:
         """In the writer, which has opened the machine: close it once no other thread uses it."""
         for thread in replica.threads:
-            if thread is not threading.current_thread():
+            if thread is not writer:
                 thread.join()
         task = MachineTask(replica.group, replica.threaded, "writer", Purpose.STOP, replica.threaded.close)
-        if error := self._run(replica, task, now_ms()).error:
+        if error := self._run(replica, replica.lanes["writer"], writer, task, now_ms()).error:
             log.error("node=%s group=%d: its engine has raised in close", self._node, replica.group, exc_info=error)
 
-    def _run_if_wanted(self, replica: _ReplicaThreads, task: MachineTask, taken_ms: float) -> MachineTaskDone:
+    def _run_if_wanted(
+        self, replica: _ReplicaThreads, lane: _Lane, thread: TimedThread, task: MachineTask, taken_ms: float
+    ) -> MachineTaskDone:
         """Wait at the gate, and then run a task unless its result is no longer needed."""
 
         def is_wanted() -> bool:
@@ -156,17 +198,18 @@ class MachineThreads:
         self._gate.enter(is_wanted)
         try:
             if is_wanted():
-                return self._run(replica, task, taken_ms)
+                return self._run(replica, lane, thread, task, taken_ms)
             return MachineTaskDone(task.group, task, taken_ms, error=Overloaded("the call was dropped: try again"))
         finally:
             self._gate.leave()
 
-    def _run(self, replica: _ReplicaThreads, task: MachineTask, taken_ms: float) -> MachineTaskDone:
+    def _run(
+        self, replica: _ReplicaThreads, lane: _Lane, thread: TimedThread, task: MachineTask, taken_ms: float
+    ) -> MachineTaskDone:
         """Run one task in this thread, and time it."""
-        thread = threading.current_thread()
-        assert isinstance(thread, TimedThread), f"{thread.name} belongs to no lane"
+        work = _work_of(task)
         thread.progressed_at = began_at = system_time()
-        thread.handler_durations = replica.durations_of("command") if task.purpose is Purpose.COMMAND else None
+        thread.handler_durations = replica.durations_of("command") if work == "batch" else None
         self._running[thread] = RunningTask(task, thread, taken_ms, began_at)
         try:
             return MachineTaskDone(task.group, task, taken_ms, task.run())
@@ -174,11 +217,12 @@ class MachineThreads:
             return MachineTaskDone(task.group, task, taken_ms, error=error)
         finally:
             del self._running[thread]
-            replica.durations_of(_work_of(task)).observe(system_time() - began_at)
+            replica.durations_of(work).observe(seconds := system_time() - began_at)
+            lane.last_seconds = seconds
 
     def _deliver(self) -> None:
         """Report the tasks that have ended."""
-        self._is_waking = False
+        self._is_delivery_due = False
         events = [self._done.popleft() for _ in range(len(self._done))]
         if events := [event for event in events if not event.task.threaded.is_stopping]:
             self._answer(events)
@@ -201,6 +245,8 @@ class MachineThreads:
 
 def _work_of(task: MachineTask) -> str:
     """Return the label under which the metrics show a task."""
-    if task.purpose is Purpose.CHECKPOINT and task.lane == "copier":
+    if task.lane == "reader":
+        return "query"
+    if task.lane == "copier":
         return "copy"
     return "batch" if task.purpose is Purpose.COMMAND else task.purpose.name.lower()

@@ -1,0 +1,86 @@
+"""Tests of how tasks reach the threads of an engine."""
+
+import asyncio
+import threading
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_replication._core.replica.effects import MachineTask, Purpose
+from aegis_replication._server.runtime import machine_threads
+
+FOREVER = 3600.0
+
+
+class Host:
+    """Runs functions as the tasks of one replica, and collects their results as they are delivered."""
+
+    def __init__(self):
+        self.machine = SimpleNamespace(readers=3, is_stopping=False, close=lambda: None)
+        self.deliveries = asyncio.Queue()
+        self.threads = machine_threads.MachineThreads("n1", asyncio.get_running_loop(), self.deliveries.put_nowait)
+
+    def query(self, run):
+        self.threads.begin(MachineTask(1, self.machine, "reader", Purpose.QUERY, run))
+
+    def command(self, run, **options):
+        self.threads.begin(MachineTask(1, self.machine, "writer", Purpose.COMMAND, run, **options))
+
+    async def results(self, count=1):
+        results = []
+        while len(results) < count:
+            results += [event.result() for event in await self.deliveries.get()]
+        return results
+
+
+@pytest.fixture
+async def host(monkeypatch):
+    monkeypatch.setattr(machine_threads, "QUICK_SECONDS", inf)
+    monkeypatch.setattr(machine_threads, "DEFER_SECONDS", FOREVER)
+    host = Host()
+    host.command(int)
+    await host.results()
+    yield host
+    await host.threads.close()
+
+
+async def test_quick_queries_run_outside_the_event_loop_and_are_delivered_together(host, monkeypatch):
+    monkeypatch.setattr(machine_threads, "WAIT_SECONDS", FOREVER)
+    host.machine.readers = 1
+    host.query(int)
+    await host.results()
+
+    for _ in range(50):
+        host.query(lambda: threading.current_thread().name)
+
+    assert await host.results() == ["aegis-reader-1"] * 50
+
+
+async def test_slow_query_holds_up_neither_earlier_nor_later_quick_ones(host):
+    host.query(int)
+    await host.results()
+    release = threading.Event()
+
+    for run in (lambda: "earlier", release.wait, lambda: "later"):
+        host.query(run)
+
+    assert sorted(await host.results(2)) == ["earlier", "later"]
+    release.set()
+    assert await host.results() == [True]
+
+
+async def test_deferred_batch_runs_before_the_next_task_of_the_writer(host):
+    host.command(lambda: "deferred", is_deferrable=True)
+    host.command(lambda: "next")
+
+    assert await host.results(2) == ["deferred", "next"]
+
+
+async def test_replica_that_serves_queries_defers_no_batch(host):
+    host.query(int)
+    await host.results()
+
+    host.command(lambda: "applied", is_deferrable=True)
+
+    assert await host.results() == ["applied"]
