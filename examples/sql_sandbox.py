@@ -7,8 +7,10 @@
 - A row has at most 1 MiB, and the result of a request 4 MiB.
 - A statement fails after STEPS_MAX steps, enough to index some 30 million rows. FTS5's steps are counted only roughly,
   so replicas may disagree about a full-text command that ends within about 1 % of the limit.
-- What a command writes or sorts must fit in memory. Steps don't measure bytes, so an endless insert of large rows can
-  exhaust it on every node.
+- A statement fails if it enlarges the file by more than 1 GiB. The nodes' metadata leaves them different numbers of
+  free pages, so replicas may disagree about a statement that ends within that difference of the limit.
+- What a batch writes or sorts must fit in memory. Only steps limit intermediate rows, so an endless supply can exhaust
+  it on every node: in a sort, a UNION, or an insert that has a trigger or RETURNING, or reads its own table.
 - After the rowid 2**63 - 1, SQLite picks random ones. It is refused, unless one statement both adds and removes it.
 """
 
@@ -33,6 +35,7 @@ Rows = list[tuple[Any, ...]]
 
 STEPS_MAX = 300_000_000  # of SQLite's virtual machine: unlike a timeout, they run out at the same row on every node
 STEPS_PER_TICK = 100_000
+NEW_PAGES_MAX = 2**18  # of 4 KiB, which stay in memory until the commit
 ROW_BYTES_MAX = 2**20
 RESULT_BYTES_MAX = 4 * 2**20
 LARGEST_ROWID = 2**63 - 1
@@ -44,7 +47,7 @@ FIRST_WORD = re.compile(r"(?s)(?:[\s;\ufeff]|--[^\n]*|/\*.*?\*/)*+(\w*)")
 QUERY_VERBS = ("select", "values", "with")
 SCHEMA_VERBS = ("create", "drop", "alter")
 COMMAND_VERBS = ("insert", "replace", "update", "delete", "reindex", *SCHEMA_VERBS, *QUERY_VERBS)
-# The errors that are the same on every node. Only a commit writes to disk, so FULL means that rowids have run out.
+# The errors that are the same on every node. Only a commit writes to disk, so FULL concerns rowids or NEW_PAGES_MAX.
 ERRORS = ["ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "INTERRUPT", "FULL"]
 SQL_ERRORS = {getattr(sqlite3, f"SQLITE_{error}") for error in ERRORS}
 
@@ -184,7 +187,13 @@ class Writer(Limited):
 
     def write(self, sql: str, parameters: Parameters = ()) -> None:
         """Run a statement of the engine itself, unchecked. Within a transaction, never write with `execute`."""
-        self.execute(sql, parameters)
+        try:
+            self.execute(sql, parameters)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
+                raise
+            self._rewind(len(self._history))  # also renews the allowance of pages, which commands have used up
+            self.execute(sql, parameters)
         self._history.append((sql, parameters))
 
     @contextmanager
@@ -212,8 +221,8 @@ class Writer(Limited):
         except aegis.CommandFailed as failure:
             if isinstance(failure.__cause__, sqlite3.IntegrityError):
                 raise
-        # Caches differ between replicas. A cached statement carries steps over from earlier calls, and may report
-        # another error first, so newly prepared ones decide.
+        # Caches differ between replicas. A cached statement carries steps and pages over from earlier calls, and may
+        # report another error first, so newly prepared ones decide.
         return self._attempt(statements, is_cached=False)
 
     def _attempt(self, statements: Sequence[Statement], *, is_cached: bool) -> list[Result]:
@@ -229,6 +238,8 @@ class Writer(Limited):
             # FTS5 reports CORRUPT_VTAB when a client hasn't kept an index in step with its external content.
             if code & 0xFF not in SQL_ERRORS and code != sqlite3.SQLITE_CORRUPT_VTAB:
                 raise
+            if code == sqlite3.SQLITE_FULL:
+                self._refusal = f"the statement adds more than {NEW_PAGES_MAX:,} pages, or rowids have run out"
             if not has_savepoint:
                 self._rewind(start)
             raise self._failure(error) from error
@@ -245,6 +256,11 @@ class Writer(Limited):
         except sqlite3.Error as error:
             raise RuntimeError("the transaction can't be restored") from error
 
+    def _allow_pages(self) -> None:
+        """Let the file grow by NEW_PAGES_MAX from its present size."""
+        [(pages,)] = self.execute("pragma page_count")
+        self.execute(f"pragma max_page_count = {pages + NEW_PAGES_MAX}").fetchall()
+
     def _tick(self) -> None:
         self._uses_savepoints = True  # repeating a slow statement would cost more
         super()._tick()
@@ -254,6 +270,8 @@ class Writer(Limited):
         if plan.verb == "alter":
             # The schema may have used the "name" of a new column as a string. Any renaming rewrites it as 'name'.
             self.write("alter table aegis_metadata rename value to value")
+        if not is_cached:
+            self._allow_pages()
         # The margin exceeds the steps that a cached statement can carry over.
         text, steps = (sql, 0.9 * STEPS_MAX) if is_cached else (f"/* aegis_{next(self._serial)} */{sql}", STEPS_MAX)
         self._running = plan
@@ -307,7 +325,8 @@ class Writer(Limited):
                 self._refuse("the largest rowid is reserved")
 
     def _read_schema(self) -> None:
-        """List the tables, and forget all plans."""
+        """List the tables, forget all plans, and renew the allowance of pages."""
+        self._allow_pages()
         self._plans.clear()
         self.set_authorizer(self._authorize)  # expires the cached statements, so that it sees each of them again
         tables = self.execute("pragma main.table_list").fetchall()

@@ -116,6 +116,30 @@ def test_limit_of_steps_ignores_earlier_calls(db):
     assert {type(result) for result in rising} == {sandbox.Result, str}
 
 
+def test_endless_insert_of_large_rows_ends_at_the_limit_of_pages(db, monkeypatch):
+    monkeypatch.setattr(sandbox, "NEW_PAGES_MAX", 10)
+    db.given("create table big (v)")
+
+    _, failure, _ = db.batch(insert("a"), f"{ENDLESS} insert into big select zeroblob(1e4) from n", insert("b"))
+
+    assert "more than 10 pages" in failure
+    assert db.rows("select v from t union all select v from big order by v") == [("a",), ("b",), ("now",)]
+
+
+def test_limit_of_pages_ignores_earlier_commands_and_metadata(db, monkeypatch):
+    monkeypatch.setattr(sandbox, "NEW_PAGES_MAX", 10)
+    db.given("create table big (v)")
+
+    for n in range(8):
+        db.begin()
+        db.transaction(Transaction([Execute("insert into big values (zeroblob(3e4))")] * 2))
+        db.save_metadata({bytes(n): bytes(30_000)})
+        db.commit()
+
+    assert db.rows("select count(*) from big") == [(16,)]
+    assert len(db.load_metadata()) == 8
+
+
 def test_error_is_the_same_for_a_cached_statement(db):
     db.given(Execute("insert into child values (?)", [1]), "drop table child")
 
