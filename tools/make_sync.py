@@ -22,6 +22,7 @@ FILES = {
         ("Transaction", "_client.transactions.transaction"),
         ("Snapshot", "_client.sharding.snapshot"),
     ),
+    "sync/_coordinator.py": (("DistributedTransaction", "transaction"), ("TransactionCoordinator", "transaction")),
     "sync/client.py": (
         ("MembersClient", "_client.admin.members"),
         ("UsersClient", "_client.admin.users"),
@@ -48,6 +49,7 @@ STUB = "sync/__init__.pyi"
 SUBJECTS = {
     "sync/coordination.py": "Watches, expiry, leases and locks without `await`: a part of the blocking Client.",
     "sync/transactions.py": "Batches, transactions and snapshots without `await`.",
+    "sync/_coordinator.py": "The transaction coordinator without `await`.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
     "sync/database.py": "An embedded or shared database in a blocking program: open() and Database.",
     "sync/local.py": "Nodes inside a blocking program: restore() and LocalCluster.",
@@ -62,6 +64,7 @@ TWINS = {
     "WriteBatch": "aegis_replication.sync.transactions",
     "Transaction": "aegis_replication.sync.transactions",
     "Snapshot": "aegis_replication.sync.transactions",
+    "DistributedTransaction": "aegis_replication.sync._coordinator",
     "MembersClient": "aegis_replication.sync.client",
     "UsersClient": "aegis_replication.sync.client",
     "BackupClient": "aegis_replication.sync.client",
@@ -103,6 +106,7 @@ WORDS = (
     (r"\basync (with|for|def)\b", r"\1"),
     (r"\s+A cancellation takes effect[^.]*\.", ""),
     (r"\s+Raises ConfigError before the first\s+start\.", ""),  # the blocking database starts instead
+    (r", or a Cluster\.", "."),
     (r"\bawait ", ""),
     (r"\bawaited\b", "called"),
     (r"\bAwait `", "Call `"),
@@ -245,10 +249,17 @@ class Writer:
     def beginning(self, name: str, methods: list[Function], source: "Source") -> str:
         """How a twin gets what it is the twin of."""
         inner = f"    _inner: {source.alias}.{name}"
-        if name != "LocalCluster":
+        if name not in ("LocalCluster", "TransactionCoordinator"):
             return inner
         original = next(method for method in methods if method.name == "__init__")
         self.need(source, original)
+        if name == "TransactionCoordinator":
+            self.needed.add(f"from {TWIN_MODULE} import client_parts")
+            return (
+                f"{inner}\n\n    def __init__(self, {signature(original)}) -> None:\n"
+                "        db, self._thread = client_parts(db)\n"
+                f"        self._inner = {source.alias}.{name}({call_arguments(original)})"
+            )
         self.needed.add("from aegis_replication._base.loop_thread import background_thread")
         return (
             f"{inner}\n\n    def __init__(self, {signature(original)}) -> None:\n"
@@ -308,6 +319,8 @@ class Writer:
     def body(self, owner: str, method: Function, returns: str) -> str:
         """Return the statements that pass the arguments on to the async method."""
         arguments = call_arguments(method)
+        if owner == "TransactionCoordinator" and arguments == "tx":
+            arguments = "tx._inner"
         there = f"self._inner.{method.name}"
         if returns == "Self" and isinstance(method, ast.FunctionDef):
             return f"{there}({arguments})\n        return self"

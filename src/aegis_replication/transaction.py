@@ -9,10 +9,12 @@ import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.client import Client
+from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.transactions.dbapi import DbApiResource
+from aegis_replication._client.transactions.engine_commands import EngineCommands
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication._core.transactions.atomic_commit import (
     AbortAck,
     AbortRequest,
@@ -29,6 +31,7 @@ from aegis_replication._core.transactions.atomic_commit import (
 )
 from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX
 from aegis_replication.errors import CommitIncomplete, Conflict, InvalidArgument, PrepareRefused, TransactionEnded
+from aegis_replication.state_machine._requests import Command
 from aegis_replication.state_machine.commands import KeyValue
 
 __all__ = [
@@ -98,21 +101,24 @@ TransactionOperation: TypeAlias = Read | Write | Delete | CompareAndSwap
 class DistributedTransaction:
     """A transaction of a TransactionCoordinator."""
 
-    __slots__ = ("_db", "_tx")
+    __slots__ = ("_commands", "_db", "_tx")
 
     def __init__(self, db: Client, tx: Transaction) -> None:
         self._db, self._tx = db, tx
+        self._commands = EngineCommands(db._dispatcher)
 
     @property
     def state(self) -> TransactionState:
         """The current state of the transaction."""
         return self._tx.state
 
-    async def execute_on_shard(self, shard: int, operation: TransactionOperation) -> Any:
+    async def execute_on_shard(self, shard: int, operation: TransactionOperation | Command[Any]) -> Any:
         """Run `operation` on a key of `shard` and return its result. Writes are buffered until the commit.
 
         `Client.shard_of` returns a key's shard; a cluster without sharding has only shard 1. Raises InvalidArgument if
         the key is in another shard. One transaction may use any number of shards.
+
+        A `Command` of a storage engine is also buffered: this returns None, and the commit returns its result.
         """
         if isinstance(operation, TransactionOperation):
             await self._require_shard(shard, operation.key)
@@ -128,7 +134,11 @@ class DistributedTransaction:
                 return await self._tx.cas(key, new, expect_version=0)
             case CompareAndSwap(key, expected, new):
                 return await self._tx.cas(key, new, expect=expected)
-        raise InvalidArgument(f"{operation!r} is not an operation: give a Read, Write, Delete or CompareAndSwap")
+            case Command():
+                return await self._commands.add(attempt_of(self._tx), shard, operation)
+        raise InvalidArgument(
+            f"{operation!r} is not an operation: give a Read, Write, Delete or CompareAndSwap, or an engine's Command"
+        )
 
     async def _require_shard(self, shard: int, key: bytes | str) -> None:
         """Raise InvalidArgument unless `key` belongs to `shard`, or may have belonged to it before a split or merge."""
@@ -142,9 +152,11 @@ class DistributedTransaction:
         if shards is None or not (heir == owner or shards.may_descend_from(owner, heir)):
             raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: call db.shard_of(key)")
 
-    async def commit(self) -> None:
+    async def commit(self) -> Any:
         """Commit, as TransactionCoordinator.commit does."""
-        await self._tx.commit()
+        with settled_as(self._commands.decode):
+            await self._tx.commit()
+        return self._commands.decode(self._commands.committed)
 
     async def rollback(self) -> None:
         """Roll back, as TransactionCoordinator.rollback does."""
@@ -161,7 +173,7 @@ class TransactionCoordinator:
         if not isinstance(client, Client):
             raise InvalidArgument(
                 f"db = {db!r}: give an asynchronous client, as returned by aegis_replication.connect(), open() or "
-                "LocalCluster.client()"
+                "LocalCluster.client(). For a blocking one, use sync.TransactionCoordinator"
             )
         self._db, self._timeout = client, timeout
 
@@ -169,9 +181,13 @@ class TransactionCoordinator:
         """Return a new transaction, which has to be committed within the coordinator's timeout."""
         return DistributedTransaction(self._db, self._db.transaction(timeout=self._timeout))
 
-    async def commit(self, tx: DistributedTransaction) -> None:
-        """Apply all writes of `tx`. If a key that it read has changed, raise Conflict and write nothing."""
-        await tx.commit()
+    async def commit(self, tx: DistributedTransaction) -> Any:
+        """Apply all writes of `tx`. If a key that it read has changed, raise Conflict and write nothing.
+
+        For the commands of a storage engine, return the list of their results; otherwise None. If a handler refuses,
+        raise its CommandFailed and apply none. The engine needs `trial`, and the commit holds whole shards.
+        """
+        return await tx.commit()
 
     async def rollback(self, tx: DistributedTransaction) -> None:
         """Abort `tx` and discard its writes."""

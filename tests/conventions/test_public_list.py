@@ -41,7 +41,6 @@ def test_async_and_blocking_apis_export_the_same_names() -> None:
         "__version__",
         "Cluster",
         "RaftNode",
-        "TransactionCoordinator",
     }
     assert {"Transaction", "WriteBatch", "ObjectHandle", "MachineProxy"} <= twins
     assert [

@@ -40,8 +40,9 @@ _LATE = {
     "Job": "sync.queues",
     "Queue": "sync.queues",
     "QueueTransaction": "sync.queues",
+    "TransactionCoordinator": "sync._coordinator",
 }
-_ASYNC_ONLY = ("Cluster", "RaftNode", "TransactionCoordinator")
+_ASYNC_ONLY = ("Cluster", "RaftNode")
 
 __all__ = [name for name in aegis_replication.__all__ if name not in (*_ASYNC_ONLY, "__version__")]
 _late_attribute, _ = lazy_names(__name__, _LATE)

@@ -3,6 +3,7 @@
 from typing import Any, Generic, Self, TypeVar
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication.errors import InvalidArgument
 
 Inner = TypeVar("Inner")
 
@@ -32,6 +33,13 @@ class Twin(Generic[Inner]):
     def around(cls, inner: Inner, thread: LoopThread) -> Self:
         """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
         return cls(inner, thread)
+
+
+def client_parts(db: object) -> tuple[Any, LoopThread]:
+    """Return the async twin of a blocking client, and its thread. Raises InvalidArgument."""
+    if not (isinstance(db, GeneratedTwin) and hasattr(db, "transaction")):
+        raise InvalidArgument(f"db = {db!r}: give a blocking client, as returned by sync.connect() or sync.open()")
+    return db._inner, db._thread
 
 
 def on_loop(owner: Any, target: object) -> Any:

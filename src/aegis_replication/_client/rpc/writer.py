@@ -20,7 +20,15 @@ from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import Commit, Vote
-from aegis_replication.errors import AegisError, InvalidArgument, NotAnInteger, OutcomeUnknown, Settled, Unavailable
+from aegis_replication.errors import (
+    AegisError,
+    CommandFailed,
+    InvalidArgument,
+    NotAnInteger,
+    OutcomeUnknown,
+    Settled,
+    Unavailable,
+)
 from aegis_replication.state_machine.commands import (
     SESSION_BYTES,
     Batch,
@@ -35,6 +43,7 @@ from aegis_replication.state_machine.commands import (
     encode_command,
     encode_open,
 )
+from aegis_replication.state_machine.message import OwnCall
 from aegis_replication.state_machine.txn import Txn
 
 CLOSING_SECONDS: Final = 600.0
@@ -133,7 +142,7 @@ class Writer:
         return error
 
     def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
-        """Start resolving the outcome of a key-value write, for `error.settle`."""
+        """Start resolving the outcome of a key-value write or a transaction, for `error.settle`."""
         if call.session is not None and call.session.is_open and isinstance(call.request, Command | Commit | Txn):
             with suppress(AegisError):  # the client is closed
                 error.settler = UnknownWrite(call, self.router).settle
@@ -258,7 +267,8 @@ class UnknownWrite:
     def __init__(self, write: Call, router: Router) -> None:
         """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
         self._command, self._what = write.request, write.what
-        filler, self._unapplied = _EMPTY_RANGE if type(write.request) is Batch else _EMPTY_BATCH
+        is_key_batch = type(write.request) is Batch and OwnCall not in map(type, write.request.operations)
+        filler, self._unapplied = _EMPTY_RANGE if is_key_batch else _EMPTY_BATCH
         call = router.new_call(wire.COMMAND, filler, b"", CLOSING_SECONDS, is_internal=True)
         call.session, call.sequence, write.session = write.session, write.sequence, None
         call.name, call.may_have_applied = self._what, True
@@ -274,7 +284,7 @@ class UnknownWrite:
             raise OutcomeUnknown(self._what, "the cluster has not answered yet", self.settle)
         try:
             body = self._closed.result()
-        except (NotAnInteger, ShardSplit):
+        except (CommandFailed, NotAnInteger, ShardSplit):
             return Settled(False)
         except AegisError as error:
             raise OutcomeUnknown(self._what, cause_text(error)) from None
