@@ -6,6 +6,7 @@ mark its handlers with `handles`. A client needs only the requests.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -108,6 +109,14 @@ class StorageEngine(ABC):
 
     def commit(self) -> None:  # noqa: B027
         """Commit the transaction of a batch. It needn't be flushed."""
+
+    def trial(self) -> AbstractContextManager[object]:
+        """Return a context whose end undoes all that handlers have done in it. Define this to allow transactions.
+
+        It is entered between `begin` and `commit`, like a savepoint. It must also undo changes to caches and counters,
+        and `readers` must never see its changes. Keep the method as long as a log may hold a transaction.
+        """
+        raise NotImplementedError
 
     def digest(self) -> bytes | None:
         """Return bytes that are equal for equal states, whatever their files. By default there is no digest."""

@@ -14,6 +14,7 @@ python tests/golden/make_directory.py tests/golden/frames-8 8
 python tests/golden/make_directory.py tests/golden/frames-9 9
 python tests/golden/make_directory.py tests/golden/frames-10 10
 python tests/golden/make_directory.py tests/golden/frames-11 11
+python tests/golden/make_directory.py tests/golden/frames-12 12
 """
 
 import json

@@ -24,6 +24,7 @@ FORMAT_INDEXES = 8
 FORMAT_EFFECTS = 9
 FORMAT_TALLIES = 10
 FORMAT_UPDATES = 11
+FORMAT_ENGINE_TRANSACTIONS = 12
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -37,6 +38,7 @@ ENTRY_FORMATS = {
     FORMAT_EFFECTS: "effects of replicated classes, writes that keep an expiry, and seals with marks",
     FORMAT_TALLIES: "tallies in the counters of CRDT objects",
     FORMAT_UPDATES: "updates of fields, and increments with a ttl",
+    FORMAT_ENGINE_TRANSACTIONS: "transactions of storage engines",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

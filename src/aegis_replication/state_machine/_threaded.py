@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import DurableCommandMachine, Steps
@@ -32,6 +33,7 @@ class ThreadedMachine(DurableSessionMachine):
         self.has_digest = has_digest  # whether `comparable_pieces` works
         self.clock_ms: Callable[[], float] = lambda: 0.0  # the host sets it, to limit how long a batch lasts
         self._is_in_batch = False
+        self._stamp = 0  # of the entry that is being applied
         self.is_stopping = False  # the host sets it. Long tasks then end early, and are not reported
 
     def apply_batch(self, entries: Sequence[Entry], apply: Callable[[Entry], Sequence[Any]]) -> list[Sequence[Any]]:
@@ -54,7 +56,14 @@ class ThreadedMachine(DurableSessionMachine):
 
     def apply_in_steps(self, entry: Entry) -> Steps:
         """Apply an entry, and commit it unless it is a part of a batch."""
+        self._stamp = entry.stamp
         return SessionMachine.apply_in_steps(self, entry) if self._is_in_batch else super().apply_in_steps(entry)
+
+    def close_sequence(self, name: SessionId, sequence: int, result: Any) -> None:
+        """Close `sequence`, and count that as a use. Otherwise the row isn't stored, and a restart reopens it."""
+        super().close_sequence(name, sequence, result)
+        if name in self._sessions:
+            self._open_session(name, self._sessions[name], self._stamp)
 
     def can_decode(self, entry: Entry) -> bool:
         """Return whether this machine knows all commands of `entry`."""

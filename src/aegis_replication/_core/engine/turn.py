@@ -12,6 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
+from aegis_replication._core.replica.engine_transactions import EngineTransactions
 from aegis_replication._core.replica.events import Event, Persisted, Requested, Ticked
 from aegis_replication.log import LogWrite
 
@@ -108,6 +109,8 @@ class Turn:
         self.from_clients = []
         for replica in self.engine.replicas.values():
             held = [] if replica.key_services is None else replica.key_services.drop_held(replies)
+            if isinstance(replica.commands.waits, EngineTransactions):
+                held = replica.commands.waits.drop_commands()
             held = [*held, *replica.class_services.take_all()]
             replies += [reply_with(caller, wire.DROPPED, why) for caller in (*replica.reads.drop_all(), *held)]
         self._host.send_replies(replies)

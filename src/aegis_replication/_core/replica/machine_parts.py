@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.machine import UserMachine
 from aegis_replication._classes.runner import instantiate
+from aegis_replication._core.transactions.engine_participant import EngineParticipant
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidArgument
@@ -39,6 +40,7 @@ class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machi
     participant: Participant | None  # `keys`, if they are a shard's, which transactions can lock
     sole_class: UserMachine | None
     own: OwnMachine | None
+    engine_participant: EngineParticipant | None  # `own`, if it is a storage engine's
     durable: DurableMachine | None  # `machine`, if it keeps its state in its own storage
     threaded: ThreadedMachine | None  # `sessions`, if only tasks may use the state
     # The optional methods of a durable machine.
@@ -61,6 +63,7 @@ class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machi
             participant=find(Participant),
             sole_class=find(UserMachine),
             own=find(OwnMachine),
+            engine_participant=find(EngineParticipant),
             durable=machine if isinstance(machine, DurableMachine) else None,
             threaded=find(ThreadedMachine),
             measure_files=getattr(machine, "measure_files", None),

@@ -8,10 +8,12 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_result, reply_with
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.engine_transactions import EngineTransactions
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._core.replica.machine_tasks import MachineTasks
 from aegis_replication._core.replica.reads import Query, Reads
 from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication.errors import InvalidArgument, Overloaded
 
 
@@ -20,6 +22,8 @@ class ThreadedReads(Reads):
 
     The task may see later entries too. Those are committed, so every read that begins after its reply waits for them.
     """
+
+    waits: EngineTransactions | None
 
     def __init__(self, raft: Raft, spec: GroupSpec, tasks: MachineTasks) -> None:
         super().__init__(raft, spec.machine, spec.limits, None)
@@ -54,8 +58,15 @@ class ThreadedReads(Reads):
         self, queries: list[Query], effects: Effects, replies: list[Reply], left_bytes: int, until_ms: float = inf
     ) -> tuple[int, int]:
         """Start all `queries`, and remove them from the list, like parked ones."""
+        waits = self.waits
         for query in queries:
-            if self._tasks.is_loaded:
+            if waits and waits.participant.published.prepared and (refusal := waits.refusal_of(query[1])):
+                if waits.queue_read(*query, until_ms):
+                    super()._release([query])  # its caller still waits
+                else:
+                    self._release([query])
+                    effects.replies.append(reply_result(query[0], refusal))
+            elif self._tasks.is_loaded:
                 self._started[query[0]] = query
                 is_wanted = partial(self._is_wanted, query[0], until_ms)
                 self._tasks.start_query(query[1], is_wanted, partial(self._on_done, query, until_ms))
@@ -76,7 +87,7 @@ class ThreadedReads(Reads):
             effects.replies.append(reply_with(caller, wire.DROPPED, "the caller has given up"))
         elif event.taken_ms >= until_ms:
             self._awaited.add(caller)
-            self.confirm_by_round([query])
+            self.confirm_by_round([(caller, query[1].removeprefix(IGNORING_LOCKS))])  # it may have missed a holder
         elif isinstance(event.error, Overloaded):
             effects.replies.append(reply_with(caller, wire.OVERLOADED, str(event.error)))
         elif isinstance(event.error, InvalidArgument):

@@ -120,7 +120,9 @@ class ShardedEngine(ReplicationEngine):
         """Return the constructor of the replica of `group`."""
         if group == CATALOG_GROUP:
             return Replica
-        return partial(ShardReplica if self._options.own is None else OwnReplica, self._saved_catalog)
+        if self._options.own is None:
+            return partial(ShardReplica, self._saved_catalog)
+        return partial(OwnReplica, self.replicas, self._saved_catalog)
 
     @property
     def catalog(self) -> Catalog:

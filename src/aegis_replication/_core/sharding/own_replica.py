@@ -1,7 +1,7 @@
 """The shards of a program's own machine: their replicas, and the host's part in them."""
 
-from collections.abc import Container
-from typing import Final, Protocol
+from collections.abc import Container, Mapping
+from typing import Any, Final, Protocol
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.follower import Follower
@@ -11,6 +11,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ManagementRequest, MergeShard, SetPolicy, SplitShard
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication.errors import ChangeRefused
 from aegis_replication.shard.map import Shard
@@ -36,6 +37,25 @@ class OwnReplica(PlacedReplica):
     """The replica of a shard of an own machine. That machine may fail, so holding the log doesn't make it a copy."""
 
     _catch_up_index = 0  # the leader's commit index when this replica had loaded its state; 0: not known yet
+
+    def __init__(self, neighbors: Mapping[GroupId, Replica], *arguments: Any, **options: Any) -> None:
+        """`neighbors` are all replicas of this node."""
+        super().__init__(*arguments, **options)
+        self._neighbors = neighbors
+        if self._transactions is not None:
+            self.commands.waits, self._transactions.explain_outage = self._transactions, self._explain_outage
+
+    def _explain_outage(self, shard: GroupId) -> str:
+        """Say why another shard takes no commands, as far as this node knows; "" if it may take them."""
+        if (placement := self._saved.catalog.placements.get(shard)) is None:
+            return "doesn't exist"
+        absent = sorted(set(placement.holders) - self.raft.peer_infos.keys())
+        if 2 * len(absent) > len(placement.holders):
+            return f"has no majority without {', '.join(absent)}"
+        replica = self._neighbors.get(shard)
+        if replica is not None and self.node in replica.raft.configuration.voters and replica.raft.leader is None:
+            return "has halted" if replica.halted else "has no leader"
+        return ""
 
     def on_routed(self, event: Requested, effects: Effects) -> None:
         """Handle a request whose body starts with the shard's generation, which is always the first."""

@@ -159,7 +159,7 @@ class Resolver:
 
 def _waits_if_unresolved(replica: Replica) -> LockWaits | None:
     """Return the lock waits of a replica that holds an unresolved transaction, and otherwise None."""
-    waits = replica.key_services and replica.key_services.waits
+    waits = replica.commands.waits
     return waits if waits and (waits.intents.prepared or waits.intents.records) else None
 
 

@@ -8,7 +8,8 @@ Reading order:
 4. `resolution`: how the outcome reaches every participant, also after the client has died.
 5. `lock_waits`, `reservations`: the queues in a leader's memory that provide fairness.
 6. `message_sets`, `decision_keys`: what clients may send, and how to recognize a commit with external resources.
-7. `atomic_commit`: an independent, public two-phase commit for a program's own resources.
+7. `engine_steps`, `engine_participant`: the same protocol for a storage engine, whose parts lock a whole shard.
+8. `atomic_commit`: an independent, public two-phase commit for a program's own resources.
 
 Invariants:
 

@@ -69,7 +69,32 @@ class _Refusal(IntEnum):
     LOCKED = REFUSED
 
 
-class Participant(KeyValueMachine):
+class Deciding:
+    """The steps of resolution that a primary shard takes, whatever it stores."""
+
+    intents: Intents
+    _close: Callable[[SessionId, int, Vote], None]
+
+    def _forget(self, command: Forget) -> None:
+        """Remove shards from commit records, and delete the records that become empty."""
+        records = self.intents.records
+        for transaction, told in command.items:
+            if (record := records.get(transaction)) is None:
+                continue
+            if record.untold != (told,) and (untold := tuple([shard for shard in record.untold if shard != told])):
+                records[transaction] = Record(untold, record.since_ms)
+            else:
+                del records[transaction]
+
+    def _decide(self, command: Decide) -> list[bool]:
+        """Prevent transactions from committing, and return for each whether it has a commit record."""
+        for transaction, _ in command.items:
+            _, session, sequence = place_of(transaction)
+            self._close(session, sequence, Vote("abandoned"))
+        return [transaction in self.intents.records for transaction, _ in command.items]
+
+
+class Participant(Deciding, KeyValueMachine):
     """A key-value machine that prepares, commits and resolves the parts of transactions.
 
     A command or query that meets a lock is REFUSED and leaves no trace. `close` is `SessionMachine.close_sequence` of
@@ -94,7 +119,7 @@ class Participant(KeyValueMachine):
             Forget: self._forget,
             Decide: self._decide,
         }
-        self._queries[Unsettled] = self._unsettled
+        self._queries[Unsettled] = lambda query: list_unsettled(self.intents, query)
         del self._handlers[Txn]
         self._queries[Txn] = lambda _: Failure(INVALID, "a Txn needs a cluster without shards: use a transaction")
 
@@ -253,37 +278,6 @@ class Participant(KeyValueMachine):
             keys.update(filter(locks.is_in_read_range, islice(self.tracked.due_keys(self.now_ms), _DUE_KEYS_EXAMINED)))
         return sorted(key for key in keys if 0 < expiry_of(self.store.get(key))[1] <= self.now_ms)
 
-    def _forget(self, command: Forget) -> None:
-        """Remove shards from commit records, and delete the records that become empty."""
-        records = self.intents.records
-        for transaction, told in command.items:
-            if (record := records.get(transaction)) is None:
-                continue
-            if record.untold != (told,) and (untold := tuple([shard for shard in record.untold if shard != told])):
-                records[transaction] = Record(untold, record.since_ms)
-            else:
-                del records[transaction]
-
-    def _decide(self, command: Decide) -> list[bool]:
-        """Prevent transactions from committing, and return for each whether it has a commit record."""
-        for transaction, _ in command.items:
-            _, session, sequence = place_of(transaction)
-            self._close(session, sequence, Vote("abandoned"))
-        return [transaction in self.intents.records for transaction, _ in command.items]
-
-    def _unsettled(self, query: Unsettled) -> list[UnsettledPart]:
-        """Return the oldest prepared transactions and records, or those of one transaction."""
-        intents, rows = self.intents, []
-        for transaction in _select_transactions(intents.prepared, query.only):
-            held = intents.locks[transaction]
-            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared + held.read_ranges)]
-            shown = tuple(key[:_KEY_BYTES_SHOWN] for key in nsmallest(_KEYS_SHOWN, keys))
-            rows.append(UnsettledPart(transaction, intents.prepared[transaction].since_ms, (), len(keys), shown))
-        for transaction in _select_transactions(intents.records, query.only):
-            record = intents.records[transaction]
-            rows.append(UnsettledPart(transaction, record.since_ms, record.untold))
-        return rows
-
     # --- snapshots ---
 
     def freeze(self) -> Iterator[bytes]:
@@ -314,6 +308,20 @@ class Participant(KeyValueMachine):
         yield from super().restore_in_steps(stream)
         self.intents.replace(intents, records)
         self._update_handlers_in_place()
+
+
+def list_unsettled(intents: Intents, query: Unsettled) -> list[UnsettledPart]:
+    """Return the oldest prepared transactions and records, or those of one transaction."""
+    rows = []
+    for transaction in _select_transactions(intents.prepared, query.only):
+        held = intents.locks[transaction]
+        keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared + held.read_ranges)]
+        shown = tuple(key[:_KEY_BYTES_SHOWN] for key in nsmallest(_KEYS_SHOWN, keys))
+        rows.append(UnsettledPart(transaction, intents.prepared[transaction].since_ms, (), len(keys), shown))
+    for transaction in _select_transactions(intents.records, query.only):
+        record = intents.records[transaction]
+        rows.append(UnsettledPart(transaction, record.since_ms, record.untold))
+    return rows
 
 
 def is_locked(result: Any) -> bool:

@@ -4,8 +4,9 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, cast
+from typing import Any, Final, cast
 
+from aegis_replication._core.transactions.engine_participant import EngineParticipant
 from aegis_replication._server.engines import metadata
 from aegis_replication._server.engines.checkpoints import EngineCheckpoints
 from aegis_replication._server.engines.directories import EngineDirectories
@@ -15,7 +16,6 @@ from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.log import NOTHING, Entry, EntryId
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import DurableCommandMachine, SessionRows
-from aegis_replication.state_machine.own import OwnMachine
 from aegis_replication.storage_engine import StorageEngine, TransactionalEngine
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -24,9 +24,10 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def engine_machine(engine: StorageEngine, replica: ReplicaInfo, measure_files: Callable[[], int]) -> ThreadedMachine:
     """Return the unopened machine of a replica. Raises InvalidArgument for an engine that can't work."""
     adapter = EngineAdapter(engine, replica)
-    own = cast(DurableCommandMachine, OwnMachine(adapter))
-    machine = ThreadedMachine(
-        own,
+    run_trial = None if type(engine).trial is StorageEngine.trial else adapter.run_trial
+    own = EngineParticipant(adapter, run_trial, lambda *closed: machine.close_sequence(*closed))
+    machine: ThreadedMachine = ThreadedMachine(
+        cast(DurableCommandMachine, own),
         readers=engine.readers,
         has_digest=type(engine).digest is not StorageEngine.digest,
         finish_copies=guarded(adapter.checkpoints.finish_copies),
@@ -89,6 +90,13 @@ class EngineAdapter:
         if not self._is_in_transaction:
             self._is_in_transaction = True
             self.engine.begin()
+
+    @guarded
+    def run_trial(self, run: Callable[[], Any]) -> Any:
+        """Return the result of `run`, whose changes the engine undoes."""
+        with self.engine.trial():
+            return run()
+        raise RuntimeError("`trial` has suppressed an exception of a handler: let it propagate")
 
     @guarded
     def commit(self, term: int, index: int, rows: SessionRows) -> None:

@@ -49,7 +49,8 @@ def _check_method(engine: StorageEngine, name: str, parameters: list[str]) -> No
     if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
         raise InvalidArgument(f"{what} is async, but runs in a thread: define it with plain def")
     if inspect.isgeneratorfunction(method) and name != "load_metadata":
-        raise InvalidArgument(f"{what} is a generator, so it would never run: remove its yield")
+        advice = "decorate it with @contextlib.contextmanager" if name == "trial" else "remove its yield"
+        raise InvalidArgument(f"{what} is a generator, so it would never run: {advice}")
     try:
         inspect.signature(method, follow_wrapped=False).bind(*parameters[1:])
     except TypeError as error:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._core.transactions.engine_steps import STORED_NAME
 from aegis_replication._server.engines.directories import paths_below
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageError
 from aegis_replication.storage.files import RealFiles
@@ -60,12 +61,13 @@ def read_listing(piece: bytes) -> Listing:
 
 
 def holds_other_state(pieces: Iterator[bytes]) -> bool:
-    """Return whether a whole snapshot has something else than a listing after its sessions."""
+    """Return whether a whole snapshot has something else than an engine's state after its sessions."""
     try:
         for head in islice(pieces, 1):
             *_, session_pieces = msgspec.msgpack.decode(head, type=tuple[str, int, int, int])
             for piece in islice(pieces, session_pieces, session_pieces + 1):
-                msgspec.msgpack.decode(piece, type=Listing)
+                if not piece.startswith(STORED_NAME):
+                    msgspec.msgpack.decode(piece, type=Listing)
     except UNDECODABLE:
         return True
     return False

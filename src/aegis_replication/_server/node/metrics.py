@@ -48,8 +48,8 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
         yield from _follower_metrics(replica)
         if replica.key_services is not None:
             yield from _coordination_metrics(replica.key_services.watches, replica.wall_ms, labels)
-            if replica.key_services.waits is not None:
-                yield from _transaction_metrics(replica.key_services.waits, labels)
+        if replica.commands.waits is not None:
+            yield from _transaction_metrics(replica.commands.waits, labels)
     if node.engine.objects is not None:
         status = node.engine.objects.status()
         yield MetricSample("aegis_objects", status.count)

@@ -155,7 +155,7 @@ def _has_halted_alone(replica: Replica) -> bool:
 
 def replica_status(replica: Replica) -> GroupStatus:
     """Return the status of one replica."""
-    raft, waits = replica.raft, replica.key_services.waits if replica.key_services else None
+    raft, waits = replica.raft, replica.commands.waits
     keys = replica.commands.parts.keys
     return GroupStatus(
         machine=replica.class_services.programs.kind,
