@@ -7,10 +7,12 @@ from zlib import crc32
 import pytest
 
 import aegis_replication as aegis
+from tests.golden.make_engine_transactions import COUNTS, ENGINES
 from tests.golden.make_engines import COUNT
+from tests.support.engine_steps import shards_of
 from tests.support.own_machines import Add as AddLine
 from tests.support.own_machines import Journal
-from tests.support.storage_engines import Add, SqliteTally, Tally
+from tests.support.storage_engines import Add, Count, SqliteTally, Tally
 
 
 def extracted(root, name, archive="engines-1.tar.xz"):
@@ -42,6 +44,13 @@ async def test_an_engine_continues_from_stored_files_and_may_become_transactiona
     for added in (1, 2):
         async with aegis.open(path, state_machine=engine) as db:
             assert await db.call(Add()) == COUNT + added
+
+
+@pytest.mark.parametrize("name", ENGINES)
+async def test_an_engine_resolves_its_stored_transactions(name, tmp_path):
+    path = extracted(tmp_path, name, "engine-transactions-12.tar.xz")
+    async with aegis.open(path, state_machine=ENGINES[name], timeout=60) as db:
+        assert [await db.query(Count(), shard=each) for each in await shards_of(db)] == COUNTS
 
 
 @pytest.mark.parametrize("archive", ["machines-1.tar.xz", "machine-shards-1.tar.xz"])

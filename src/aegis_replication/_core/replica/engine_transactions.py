@@ -25,7 +25,7 @@ from aegis_replication._core.transactions.commands import (
     Vote,
     primary_of,
 )
-from aegis_replication._core.transactions.engine_participant import EngineParticipant, refusal_by
+from aegis_replication._core.transactions.engine_participant import EngineParticipant, describe_hold, refusal_by
 from aegis_replication._core.transactions.engine_steps import NO_COMMANDS, EnginePart, StepWithPart
 from aegis_replication._core.transactions.lock_waits import PREPARE_WAIT_MS, LockWaits, Waiter
 from aegis_replication._keys.footprints import LockSet
@@ -182,6 +182,11 @@ class EngineTransactions(LockWaits):
         else:
             step = engine_steps.decode_step(_LOGGED_DECODER.decode(waiter.body).body)
             self._admit_prepare(step, waiter.body, waiter.caller, replies)
+
+    def describe_wait(self) -> str:
+        """Say which shard this one has been waiting for too long, for the status; "" if there is none."""
+        holder = self._expected_holder
+        return f"shard {self._replica.group} is {describe_hold(holder)}" if holder and holder in self._stuck else ""
 
     def drop_commands(self) -> list[Caller]:
         """Remove the waiting commands, and return their callers. The waiting reads go back to the other reads."""

@@ -205,9 +205,10 @@ class EngineParticipant(Deciding, OwnMachine):
 
 def refusal_by(holder: TransactionId) -> Failure:
     """Return the answer to a request for a shard that `holder` holds."""
-    primary = primary_of(holder)
-    return Failure(
-        REFUSED,
-        f"this shard is held by transaction {format_id(holder)}, which shard {primary} has to decide: if this lasts, "
-        f"repair shard {primary} (aegis status)",
-    )
+    return Failure(REFUSED, f"this shard is {describe_hold(holder)}")
+
+
+def describe_hold(holder: TransactionId) -> str:
+    """Name the transaction that holds a shard, and the shard to repair."""
+    primary = f"shard {primary_of(holder)}"
+    return f"held by transaction {format_id(holder)}, which {primary} has to decide: if this lasts, repair {primary}"

@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, TransactionStatus
+from aegis_replication._core.replica.engine_transactions import EngineTransactions
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.own_replica import OwnReplica
@@ -204,6 +205,12 @@ def lock_status(waits: LockWaits) -> TransactionStatus:
         oldest_lock_ms=round(age_ms),
         waits_for_shard=None if oldest is None else primary_of(oldest),
     )
+
+
+def hold_warnings(replicas: Iterable[Replica]) -> list[str]:
+    """Return a warning for each shard of an engine that this node leads, and that waits too long for another one."""
+    led = [replica.commands.waits for replica in replicas if replica.raft.is_leader]
+    return [text for waits in led if isinstance(waits, EngineTransactions) and (text := waits.describe_wait())]
 
 
 def _membership(node: NodeId, configuration: Configuration) -> str:

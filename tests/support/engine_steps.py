@@ -1,0 +1,44 @@
+"""Engines with a trial, and the single steps of their transactions, which a test sends in place of a coordinator."""
+
+from contextlib import contextmanager
+
+from aegis_replication._client.own_calls import own_call
+from aegis_replication._core.transactions.commands import transaction_id
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch
+from tests.support.storage_engines import Add, SqliteTally, Tally
+
+SESSION = bytes(SESSION_BYTES)
+
+
+class TriedTally(Tally):
+    @contextmanager
+    def trial(self):
+        before = self.total
+        yield
+        self.total = before
+
+
+class TriedSqlite(SqliteTally):
+    @contextmanager
+    def trial(self):
+        self.db.execute("savepoint trial")
+        yield
+        self.db.execute("rollback to trial")
+        self.db.execute("release trial")
+
+
+def part(*commands):
+    return Batch(tuple(map(own_call, commands or [Add()])))
+
+
+def decided_by(primary, sequence=1):
+    return transaction_id(primary, SESSION, sequence)
+
+
+async def shards_of(db):
+    await db.shard_of("")  # makes the routers that `send` uses
+    return sorted(each.id for each in await db.shard_map())
+
+
+async def send(db, shard, step, timeout=30):
+    return await db._dispatcher.key_router.groups[shard].write(step, None, timeout)
