@@ -204,15 +204,29 @@ class Writer(Limited):
         try:
             yield
         except Exception:
-            if self.in_transaction:
-                self.execute("rollback to block")
-                self.execute("release block")
-                del self._history[start:]
-                self._read_schema()
-            else:
-                self._rewind(start)
+            self._undo(start)
             raise
         self.write("release block")
+
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        """Undo the changes of the block, however it ends."""
+        start = len(self._history)
+        self.write("savepoint block")
+        try:
+            yield
+        finally:
+            self._undo(start)
+
+    def _undo(self, start: int) -> None:
+        """Return to the innermost savepoint, which follows `start` statements, and release it."""
+        if self.in_transaction:
+            self.execute("rollback to block")
+            self.execute("release block")
+            del self._history[start:]
+            self._read_schema()
+        else:
+            self._rewind(start)
 
     def run(self, statements: Sequence[Statement]) -> list[Result]:
         """Run a client's statements, all or none. Raises CommandFailed, or an error that other nodes may not have."""

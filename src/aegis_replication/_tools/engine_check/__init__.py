@@ -1,4 +1,4 @@
 """What `testing.check_machine` does with a StorageEngine.
 
-Reading order: `driver`, `history`, `rules`, `crashes`.
+Reading order: `driver`, `history`, `rules`, `crashes`, `trials`.
 """

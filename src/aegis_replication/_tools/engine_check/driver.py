@@ -79,6 +79,13 @@ class Driver:
         """Begin a transaction, and run the commands that follow `position` earlier ones. The caller commits."""
         self.engine.now = _FIRST_TIME + timedelta(seconds=position)
         self.engine.begin()
+        outcomes = self.run(position, commands)
+        if isinstance(self.engine, TransactionalEngine):
+            self.engine.save_metadata(metadata_at(position + len(commands)))
+        return outcomes
+
+    def run(self, position: int, commands: Sequence[Any]) -> list[Outcome]:
+        """Run the commands that follow `position` earlier ones, within the current transaction."""
         outcomes = []
         for number, command in enumerate(commands, position):
             self.engine.now = _FIRST_TIME + timedelta(seconds=number)
@@ -86,8 +93,6 @@ class Driver:
             if outcome.verb == "raises":
                 advice = "which would stop every replica (raise CommandFailed to refuse a command)"
                 raise Mistake(f"{command!r:.200} {outcome}, {advice}") from outcome.value
-        if isinstance(self.engine, TransactionalEngine):
-            self.engine.save_metadata(metadata_at(position + len(commands)))
         return outcomes
 
     def ask(self, queries: Sequence[Any]) -> list[Outcome]:

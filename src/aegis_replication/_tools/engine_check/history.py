@@ -70,11 +70,15 @@ class History:
         for position in range(start, stop, batch):
             outcomes = driver.begin(position, self.commands[position : min(position + batch, stop)])
             driver.engine.commit()
-            for number, found in enumerate(outcomes, position):
-                expected = self.outcomes[number]
-                require(found.matches(expected), _contrast(self.commands[number], found, expected))
+            self.expect_outcomes(outcomes, position)
             if asks:
                 self.expect(driver, position + len(outcomes))
+
+    def expect_outcomes(self, outcomes: Sequence[Outcome], position: int) -> None:
+        """Raise Mistake unless the commands from `position` on have ended as on the first replica."""
+        for number, found in enumerate(outcomes, position):
+            expected = self.outcomes[number]
+            require(found.matches(expected), _contrast(self.commands[number], found, expected))
 
     def expect(self, driver: Driver, position: int) -> None:
         """Raise Mistake unless an engine has the state of `position`."""

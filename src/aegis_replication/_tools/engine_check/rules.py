@@ -13,6 +13,7 @@ from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._tools.engine_check.crashes import check_transactions
 from aegis_replication._tools.engine_check.driver import Mistake, as_received, blaming, require
 from aegis_replication._tools.engine_check.history import History
+from aegis_replication._tools.engine_check.trials import check_trials
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage_engine import Command, Query, StorageEngine, TransactionalEngine
@@ -46,6 +47,8 @@ def check_engine(
         check_transactions(history)
     if type(sample).digest is not StorageEngine.digest:
         _check_digest(history)
+    if type(sample).trial is not StorageEngine.trial:
+        check_trials(history)
 
 
 def _admitted_commands(engine: StorageEngine, commands: Sequence[Any], queries: Sequence[Any]) -> list[Any]:
