@@ -37,6 +37,8 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
         tag = tag_of(asked)
     except UNDECODABLE:
         return ""
+    if kind == KEYS_AND_VALUES and _holds_own_calls(asked):
+        return explain_no_own_machine(kind)
     if tag in [each.__struct_config__.tag for each in known]:
         return ""
     if tag == OwnCall.__struct_config__.tag:
@@ -56,6 +58,14 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
             "update the nodes before their callers"
         )
     return ""
+
+
+def _holds_own_calls(asked: bytes) -> bool:
+    """Return whether an encoded message is a Batch of OwnCalls, or the Prepare or Commit of one."""
+    match msgspec.msgpack.decode(asked):
+        case [_, [[tag, _], *_], *_] | [_, bytes(), [_, [[tag, _], *_], *_], *_]:
+            return bool(tag == OwnCall.__struct_config__.tag)
+    return False
 
 
 def tag_of(asked: bytes) -> Any:

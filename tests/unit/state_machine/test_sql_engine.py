@@ -62,6 +62,22 @@ def test_engine_keeps_the_contract():
     check_machine(SqlEngine, [*create, *writes], queries)
 
 
+def test_trial_undoes_only_its_own_changes_even_if_a_command_fails(db):
+    for command in "create table other (v)", *FAILING:
+        before = db.rows("select * from t")
+        db.begin()
+        db.apply(insert("kept"))
+        with db.db.trial():
+            db.apply(insert("tried"))
+            db.apply(command)
+        db.apply("delete from t")  # rolls back, so that the batch is repeated
+        db.commit()
+
+        rows = db.rows("select * from t")
+        assert (len(rows), "tried" in str(rows)) == (len(before) + 1, False)
+    db.given("create table other (v)")
+
+
 def test_failed_command_leaves_the_rest_of_its_batch(db):
     for command in FAILING:
         db.begin()

@@ -104,10 +104,10 @@ class Permissions:
     def _check_command(self, rights: Rights, body: bytes) -> Denial | None:
         """Check a command's keys, session and transactions, and return the denial if there is one."""
         if not self._has_keys:
-            session, sequence, _, _ = _USER_COMMAND_DECODER.decode(body)
+            session, sequence, _, raw = _USER_COMMAND_DECODER.decode(body)
             if not rights.write.has(b""):
                 return _denial_for(rights, "write without a prefix")
-            return _check_session(rights, session, sequence)
+            return _check_session(rights, session, sequence) or _check_engine_step(rights, raw)
         session, sequence, _, command = _KEY_COMMAND_DECODER.decode(body)
         if type(command) is Put and rights.write.has(command.key):
             return _check_session(rights, session, sequence)
@@ -192,6 +192,14 @@ def _check_transactions(rights: Rights, command: Any) -> Denial | None:
     if isinstance(command, Resolution) and not all(is_own(transaction) for transaction, _ in command.items):
         return _denial_for(rights, f"{_CLUSTER_ADMIN_TEXT}, which is needed to resolve other users' transactions")
     return None
+
+
+def _check_engine_step(rights: Rights, command: msgspec.Raw) -> Denial | None:
+    """Check a command for an own machine as `_check_transactions` does, if it is a step of two-phase commit."""
+    try:
+        return _check_transactions(rights, decode_step(command))
+    except UNDECODABLE:
+        return None
 
 
 def _denial_for(rights: Rights, role: str) -> Denial:

@@ -6,7 +6,7 @@ import os
 import sqlite3
 import time
 import uuid
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -330,3 +330,32 @@ def test_clock_of_sql_is_named(monkeypatch):
 def test_check_that_could_find_nothing_is_refused(engine, commands, queries, error):
     with pytest.raises(InvalidArgument, match=error):
         check_machine(engine, commands, queries)
+
+
+def trial_that_runs(*statements):
+    @contextmanager
+    def trial(self):
+        self.db.execute("savepoint trial")
+        yield
+        serial = self.get("serial")
+        for statement in statements:
+            self.db.execute(statement, {"serial": serial})
+
+    return changed(Sqlite, trial=trial)
+
+
+def test_trial_that_undoes_everything_passes():
+    check_machine(trial_that_runs("rollback to trial", "release trial"), COMMANDS, QUERIES)
+
+
+@pytest.mark.parametrize(
+    ("statements", "mistake"),
+    [
+        (["release trial"], "undo everything"),
+        (["rollback to trial", "replace into links values ('serial', :serial)"], "undo everything"),
+        (["rollback", "begin"], "keep the earlier changes"),
+    ],
+)
+def test_trial_that_undoes_too_little_or_too_much_is_named(statements, mistake):
+    with pytest.raises(AssertionError, match=f"^`trial` must .*{mistake}"):
+        check_machine(trial_that_runs(*statements), COMMANDS, QUERIES)
