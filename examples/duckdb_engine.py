@@ -96,7 +96,7 @@ class DuckDb(StorageEngine):
 async def ask_all(db: aegis.Client, sql: str, merge: str = "select * from answers") -> list[tuple[Any, ...]]:
     """Run `sql` on all shards, collect their rows in the table `answers`, and return the rows of `merge`."""
     if not (shards := await db.shard_map()):
-        raise aegis.Unavailable("the cluster has no shards yet: wait for it, or start it with --shards")
+        raise aegis.InvalidArgument("the cluster has no shards: start it with --shards")
     answers = await asyncio.gather(*(db.query(Select(sql), shard=shard.id) for shard in shards))
     union = " union all ".join(f"select unnest(?::text[]::{kind}[], max_depth := 2)" for kind, _ in answers)
     with duckdb.connect(config=CONFIG) as local:

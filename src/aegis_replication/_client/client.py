@@ -853,7 +853,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 
-        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
+        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed. The map is
+        never empty: this waits for the shards of a new cluster, and raises Unavailable at the timeout.
         """
         await self._dispatcher.routes.fetch("shard map", self._dispatcher.seconds(timeout))
         return self._dispatcher.routes.map

@@ -1049,7 +1049,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     def shard_map(self, *, timeout: float | None = None) -> ShardMap | None:
         """Return the shards with the nodes that should hold each; None if the cluster isn't sharded.
 
-        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
+        Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed. The map is
+        never empty: this waits for the shards of a new cluster, and raises Unavailable at the timeout.
         """
         return self._thread.call(self._inner.shard_map(timeout=timeout))
 

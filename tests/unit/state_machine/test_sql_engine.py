@@ -66,7 +66,7 @@ def test_trial_undoes_only_its_own_changes_even_if_a_command_fails(db):
     for command in "create table other (v)", *FAILING:
         before = db.rows("select * from t")
         db.begin()
-        db.apply(insert("kept"))
+        db.apply(insert(f"kept {len(before)}"))
         with db.db.trial():
             db.apply(insert("tried"))
             db.apply(command)

@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Describe, decode_management
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
+from aegis_replication._core.transactions.engine_steps import decode_step
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication._keys.indexes.lookups import Join

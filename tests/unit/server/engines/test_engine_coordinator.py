@@ -84,7 +84,7 @@ async def test_refusal_or_rollback_changes_no_shard(shards):
     async with running(shards) as (_, db, ids):
         for order in ids, ids[::-1]:
             tx = await begin(db, order, Deposit(1), Deposit(-5))
-            with pytest.raises(aegis.CommandFailed, match="^Overdraft: only"):
+            with pytest.raises(aegis.CommandFailed, match=r"^Overdraft: only"):
                 await tx.commit()
             assert tx.state is TransactionState.ABORTED
         await (await begin(db, ids, Add(), Add())).rollback()
@@ -165,13 +165,14 @@ async def test_role_write_commits_but_cannot_decide_the_transactions_of_others()
 
 async def test_no_shard_is_prepared_while_the_deciding_one_is_halted():
     controls = Controls()
-    async with running(engine=aegis.PerReplica(lambda _: Account(controls))) as (cluster, db, ids):
+    async with running(engine=aegis.PerReplica(lambda _: Account(controls))) as (_, db, ids):
         await commit(db, ids, Add(), Add())
         assert await total(db) == 2
         controls.broken.add("add")
         poison = asyncio.create_task(db.call(Add(), shard=ids[1]))
-        while "add is broken" not in str(await db.status()):
-            pass
+        async with asyncio.timeout(60):
+            while "add is broken" not in str(await db.status()):
+                pass
         poison.cancel()
 
         with pytest.raises(aegis.Unavailable, match=f"shard {ids[1]}"):
