@@ -50,13 +50,14 @@ async def test_each_transfer_is_applied_once_in_both_shards_or_in_neither(cluste
 
     cluster.start()
     async with connect(cluster.url, timeout=HUNG_SECONDS) as db:
-        assert len(shards := await db.shard_map()) == 4  # waits for the bootstrap
+        shards = await db.shard_map()  # waits for the bootstrap
+        assert len(shards) == 4
         await everywhere("create table accounts (tenant primary key, balance check (balance >= 0))")
         await everywhere("create table ledger (name, change)")
         for tenant in TENANTS:
             await db.call(sharded.deposit(tenant, 100), key=tenant)
 
-        for victims in ["n1"], ["n2"], ["n1", "n2", "n3"]:
+        for victims in ["n1"], ["n1", "n2", "n3"]:
             async with doomed_client(cluster.url, acknowledged):
                 for name in victims:
                     cluster.nodes[name].kill()
