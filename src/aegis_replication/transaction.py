@@ -9,9 +9,9 @@ import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.client import Client
+from aegis_replication._client.engine_commands import EngineCommands
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.transactions.dbapi import DbApiResource
-from aegis_replication._client.transactions.engine_commands import EngineCommands
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Transaction, attempt_of
