@@ -180,7 +180,7 @@ class EngineTransactions(LockWaits):
         elif self._now_ms - waiter.since_ms >= PREPARE_WAIT_MS:
             replies.append(reply_with(waiter.caller, wire.REFUSED, "other transactions held this shard: try again"))
         else:
-            step = engine_steps.decode_step(_LOGGED_DECODER.decode(waiter.body).body)
+            step = cast(Prepare, engine_steps.decode_step(_LOGGED_DECODER.decode(waiter.body).body))
             self._admit_prepare(step, waiter.body, waiter.caller, replies)
 
     def describe_wait(self) -> str:

@@ -12,7 +12,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Commit
 from aegis_replication._core.transactions.coordinator import Coordinator
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
-from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._core.transactions.participant import Deciding, Participant
 from aegis_replication._keys.footprints import LockSet
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import Entry
@@ -103,7 +103,7 @@ def silence_is_abort(end: Any, coordinator: Coordinator) -> list[resolution.Step
     ]
 
 
-@bugs.instead(Participant, "_forget")
+@bugs.instead(Deciding, "_forget")
 def record_dropped_early(machine: Participant, command: Forget) -> None:
     """The record of a commit goes before all shards were told."""
     for transaction, _ in command.items:
