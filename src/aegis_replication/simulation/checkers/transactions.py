@@ -201,13 +201,17 @@ class ShardModel(KeyValueModel):
         if self._is_blocked(batch):
             return locked_answer(body)
         before = dict(self.items)
-        answer = super().execute(plain)
+        answer = self._execute_part(plain)
         writes = {key: self.items.get(key) for key in before | self.items if before.get(key) != self.items.get(key)}
         if plain is body or isinstance(answer, tuple):
             if writes:
                 self.append_serial_state(batch, writes)
             return answer
         return self._vote_on_part(body, answer, before, writes)
+
+    def _execute_part(self, part: Any) -> Answer:
+        """Execute a plain command or the part of a transaction, whatever is locked, and return its result."""
+        return super().execute(part)
 
     def _is_blocked(self, batch: commands.Batch) -> bool:
         """Return whether `batch` conflicts with a prepared transaction."""

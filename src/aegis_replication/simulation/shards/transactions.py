@@ -37,7 +37,7 @@ class TransactionRun(ShardedRun):
 
     def __init__(self, seed: int, options: Options) -> None:
         self.ledger = TransactionLedger(self.model)
-        super().__init__(seed, options, ShardSubject(self.ledger, self.more_sessions))
+        super().__init__(seed, options, self._make_subject(seed))
         cluster, first = self.cluster, self.plan.clients + 1
         for client in cluster.clients.values():
             client.pause_ms *= 4  # the time of a run goes to the tellers
@@ -46,6 +46,10 @@ class TransactionRun(ShardedRun):
         ]
         cluster.clients.update({teller.index: teller for teller in self._bank_clients})
         self.faults.split_keys += self._bank_clients[0].accounts
+
+    def _make_subject(self, seed: int) -> ShardSubject:
+        """Return the machine and the model of the shards."""
+        return ShardSubject(self.ledger, self.more_sessions)
 
     def start(self) -> None:
         """Start the clients. Some runs begin with a rolling upgrade."""
@@ -87,7 +91,7 @@ class TransactionRun(ShardedRun):
         """Return how many prepared transactions and records the members hold. A removed node stays as it was."""
         hosts = [self.cluster.hosts[node] for node in self.cluster.members.members]
         replicas = [each for host in hosts if host.is_up for each in host.engine.replicas.values()]
-        held = [each.key_services.waits.intents for each in replicas if each.key_services and each.key_services.waits]
+        held = [each.commands.waits.intents for each in replicas if each.commands.waits]
         return sum(len(each.prepared) + len(each.records) for each in held)
 
 
