@@ -129,7 +129,10 @@ class _DrawnParticipantCluster(ParticipantCluster):
 class EngineTransactionRun(OwnShardRun, TransactionRun):
     """A TransactionRun on the shards of a storage engine, with the faults of an OwnShardRun."""
 
-    counted = (*(kind for kind in OwnShardRun.counted if kind != "served_beside_halted"), *transaction_clients.FAULT_COUNTERS)
+    counted = (
+        *(kind for kind in OwnShardRun.counted if kind != "served_beside_halted"),
+        *transaction_clients.FAULT_COUNTERS,
+    )
     cluster_type = _DrawnParticipantCluster
     teller, model = EngineBankClient, EngineShardModel
     upgrade_chance = 0.0

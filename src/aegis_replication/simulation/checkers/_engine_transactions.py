@@ -18,6 +18,10 @@ NOW: Final = b"now"
 _decode_command = msgspec.msgpack.Decoder(commands.Command).decode
 
 
+class _Part(commands.Batch, frozen=True):
+    """One shard's commands in a transaction. A plain Batch is a single command of the engine."""
+
+
 def with_time(command: Any, now_ms: int) -> Any:
     """Return `command`, with the time in place of the value NOW."""
     return replace(command, value=b"%d" % now_ms) if type(command) is commands.Put and command.value == NOW else command
@@ -26,7 +30,7 @@ def with_time(command: Any, now_ms: int) -> Any:
 def _with_decoded_commands(step: Any) -> Any:
     """Return a step of a transaction whose part, if it has one, holds key-value commands in place of envelopes."""
     if isinstance(step, EnginePart):
-        return EnginePart(tuple(_decode_command(call.body) for call in step.operations))
+        return _Part(tuple(_decode_command(call.body) for call in step.operations))
     return replace(step, part=_with_decoded_commands(step.part)) if hasattr(step, "part") else step
 
 
@@ -45,8 +49,8 @@ class EngineShardModel(ShardModel):
         ]
 
     def _is_blocked(self, batch: commands.Batch) -> bool:
-        """Return whether a transaction holds the shard."""
-        return bool(self.prepared)
+        """Return whether a transaction holds the shard. An empty part passes even then."""
+        return bool(self.prepared and batch.operations)
 
     def _write(self, body: Any) -> Answer:
         """Return the answer to a plain command, or to a step with a part."""
@@ -60,7 +64,7 @@ class EngineShardModel(ShardModel):
 
     def _execute_part(self, part: Any) -> Answer:
         """Execute a part's commands one by one, each with its own version. A failure undoes them all."""
-        if not isinstance(part, EnginePart):
+        if not isinstance(part, _Part):
             return super()._execute_part(part)
         before, results = (dict(self.items), self.revision), []
         for command in part.operations:
