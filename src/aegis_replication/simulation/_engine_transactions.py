@@ -1,7 +1,8 @@
 """The scenario "engine-transactions": transfers across the shards of a storage engine, beside plain requests."""
 
 from collections.abc import Callable
-from typing import Any, cast
+from random import Random
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -13,9 +14,10 @@ from aegis_replication._core.transactions.engine_participant import EnginePartic
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.simulation._engines import EngineKind, draw_options
+from aegis_replication.simulation._engines import EngineKind
 from aegis_replication.simulation.checkers._engine_transactions import NOW, EngineShardModel, with_time
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
+from aegis_replication.simulation.plan import Plan
 from aegis_replication.simulation.shards import transaction_clients
 from aegis_replication.simulation.shards.own_machines import (
     FallibleMachine,
@@ -29,12 +31,29 @@ from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.workload import Ask, Pending
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import DurableCommandMachine, Machine
-from aegis_replication.state_machine.commands import Batch, Increment, Put, encode_query
+from aegis_replication.state_machine.commands import (
+    Batch,
+    CompareAndSet,
+    Delete,
+    DeleteRange,
+    Increment,
+    Put,
+    Take,
+    encode_query,
+)
 from aegis_replication.state_machine.message import OwnCall
+
+_COMMANDS: Final = (Batch, CompareAndSet, Delete, DeleteRange, Increment, Put, Take)
+_POWER_FAULTS: Final = ("crash", "crash_all", "crash_while_flushing")
+_PARTITIONS: Final = ("partition", "isolate", "one_way")
 
 
 class _TrialMachine(FallibleMachine):
     """A FallibleMachine that can undo its handlers, one of which reads the clock."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.handlers = {kind: self.handlers[kind] for kind in _COMMANDS}  # each further type slows every start
 
     def _handle(self, handler: Callable[[Any], Any], command: Any) -> Any:
         return super()._handle(handler, with_time(command, self.now_ms))
@@ -120,10 +139,8 @@ class ParticipantCluster(OwnShardCluster):
 
     _client_type, _extra_features = _PlainClient, IS_THREADED
 
-
-class _DrawnParticipantCluster(ParticipantCluster):
-    def __init__(self, nodes: int, sharding: Sharding, **options: Any) -> None:
-        super().__init__(nodes, sharding, options["machine"], **draw_options(**options))
+    def __init__(self, nodes: int, sharding: Sharding, machine: ParticipantSubject, **options: Any) -> None:
+        super().__init__(nodes, sharding, machine, **options)
 
 
 class EngineTransactionRun(OwnShardRun, TransactionRun):
@@ -133,13 +150,30 @@ class EngineTransactionRun(OwnShardRun, TransactionRun):
         *(kind for kind in OwnShardRun.counted if kind != "served_beside_halted"),
         *transaction_clients.FAULT_COUNTERS,
     )
-    cluster_type = _DrawnParticipantCluster
+    cluster_type = ParticipantCluster
     teller, model = EngineBankClient, EngineShardModel
     upgrade_chance = 0.0
 
     def _make_subject(self, seed: int) -> ParticipantSubject:
         """Return the kind of engine that `seed` selects."""
         return ParticipantSubject(EngineKind.of_seed(seed), self.ledger, self.more_sessions)
+
+    def _make_plan(self, random: Random) -> Plan:
+        """Return a short plan with few faults, since a transaction commits only while several shards work."""
+        plan = super()._make_plan(random)
+        return replace(
+            plan,
+            nodes=4,
+            clients=1,
+            duration_ms=plan.duration_ms / 3,
+            kinds=(random.choice(_POWER_FAULTS), random.choice(_PARTITIONS), plan.kinds[0]),
+            raft=plan.raft | {"snapshot_threshold": 30},
+        )
+
+    def start(self) -> None:
+        """Start the clients, and let transactions begin before the faults do."""
+        super().start()
+        self.cluster.run(self.cluster.period_ms)
 
     def _read_beside_halted(self, asked: Ask, halted_nodes: list[NodeId]) -> None:
         """Ask only halted replicas. Another shard needn't answer, because it may wait for a halted primary."""

@@ -46,7 +46,7 @@ class EngineKind(NamedTuple):
         return machine
 
 
-def draw_options(seed: int, config: RaftConfig, **options: Any) -> dict[str, Any]:
+def _draw_options(seed: int, config: RaftConfig, **options: Any) -> dict[str, Any]:
     """Return the arguments of a cluster, often with comparisons, or a backlog limit that one slow task reaches."""
     random = Random(f"{seed}/engine")
     if random.random() < 0.5:
@@ -76,7 +76,7 @@ class EngineCluster(Cluster):
 
 class _DrawnEngineCluster(EngineCluster):
     def __init__(self, nodes: int, **options: Any) -> None:
-        super().__init__(nodes, **draw_options(**options))
+        super().__init__(nodes, **_draw_options(**options))
 
 
 class EngineRun(ReplicationRun):
@@ -103,7 +103,7 @@ class _EngineShardCluster(OwnShardCluster):
 
     def __init__(self, nodes: int, sharding: Sharding, **options: Any) -> None:
         subject = _EngineShardSubject(EngineKind.of_seed(options["seed"]))
-        super().__init__(nodes, sharding, subject, **draw_options(**options))
+        super().__init__(nodes, sharding, subject, **_draw_options(**options))
 
 
 class EngineShardRun(OwnShardRun):

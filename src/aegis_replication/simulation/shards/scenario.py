@@ -51,7 +51,7 @@ class ShardedRun(Run):
 
     def __init__(self, seed: int, options: Options, subject: Subject | None = None) -> None:
         random, splitting = Random(f"{seed}/shards"), Random(f"{seed}/splits")
-        plan = self.plan = _draw_plan(random)
+        plan = self.plan = self._make_plan(random)
         clock_plan = _draw_clock_plan(random)
         transfer_plan = snapshot_transfers.draw_transfer_plan(random) if random.random() < 0.6 else TransferPlan()
         sharding = Sharding(
@@ -88,6 +88,10 @@ class ShardedRun(Run):
                 without_session=plan.without_session,
                 on_result=self.workload.learn,
             )
+
+    def _make_plan(self, random: Random) -> Plan:
+        """Return the plan of this run."""
+        return _draw_plan(random)
 
     def start(self) -> None:
         """Start the clients, in most runs after the cluster has bootstrapped."""
