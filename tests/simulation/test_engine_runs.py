@@ -15,3 +15,12 @@ def test_each_kind_of_engine_keeps_the_invariants(scenario: str, seed: int) -> N
     report = run(seed, scenario=scenario)
 
     assert report.is_good, "\n\n".join(map(str, report.failures))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2, 3], ids=["transactional", "plain-readers", "transactional-readers"])
+def test_transactions_of_engines_are_strictly_serializable(seed: int) -> None:
+    report = run(seed, scenario="engine-transactions")
+
+    assert report.is_good, "\n\n".join(map(str, report.failures))
+    assert report.transactions

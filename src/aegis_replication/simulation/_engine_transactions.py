@@ -1,6 +1,7 @@
 """The scenario "engine-transactions": transfers across the shards of a storage engine, beside plain requests."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, cast
 
@@ -12,11 +13,12 @@ from aegis_replication._core.consensus.peer_info import IS_THREADED
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution
 from aegis_replication._core.transactions.engine_participant import EngineParticipant
 from aegis_replication._keys.machine import KeyValueMachine
-from aegis_replication.errors import InvariantBroken
+from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation._engines import EngineKind
 from aegis_replication.simulation.checkers._engine_transactions import NOW, EngineShardModel, with_time
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
+from aegis_replication.simulation.network import CALM
 from aegis_replication.simulation.plan import Plan
 from aegis_replication.simulation.shards import transaction_clients
 from aegis_replication.simulation.shards.own_machines import (
@@ -165,15 +167,19 @@ class EngineTransactionRun(OwnShardRun, TransactionRun):
             plan,
             nodes=4,
             clients=1,
+            weather=plan.weather if random.random() < 0.25 else CALM,
             duration_ms=plan.duration_ms / 3,
             kinds=(random.choice(_POWER_FAULTS), random.choice(_PARTITIONS), plan.kinds[0]),
             raft=plan.raft | {"snapshot_threshold": 30},
         )
 
     def start(self) -> None:
-        """Start the clients, and let transactions begin before the faults do."""
+        """Start the clients, and give them time for a first commit before the faults begin."""
         super().start()
-        self.cluster.run(self.cluster.period_ms)
+        with suppress(Unavailable):
+            self.cluster.wait_until(
+                lambda: bool(self.ledger.committed), "commit", within_ms=10 * self.cluster.period_ms
+            )
 
     def _read_beside_halted(self, asked: Ask, halted_nodes: list[NodeId]) -> None:
         """Ask only halted replicas. Another shard needn't answer, because it may wait for a halted primary."""

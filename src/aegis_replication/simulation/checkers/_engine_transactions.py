@@ -15,7 +15,7 @@ from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS
 NOW: Final = b"now"
 """The value of a Put that stores the time of its entry instead."""
 
-_decode_command = msgspec.msgpack.Decoder(commands.Command).decode
+_decode_command = msgspec.msgpack.Decoder(commands.Operation).decode
 
 
 class _Part(commands.Batch, frozen=True):
