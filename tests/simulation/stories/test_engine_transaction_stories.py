@@ -26,8 +26,8 @@ from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.shards.clients import key_in
 from aegis_replication.simulation.shards.cluster import order
 from aegis_replication.simulation.shards.transaction_clients import Script
-from aegis_replication.simulation.workload import put_request
-from aegis_replication.state_machine.commands import Batch, Increment, Put
+from aegis_replication.simulation.workload import put_request, read_request
+from aegis_replication.state_machine.commands import Batch, Get, Increment, Put
 
 HELD, PRIMARY = 2, 3  # a leads the first
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50, snapshot_threshold=2, trailing_entries=0)
@@ -41,17 +41,22 @@ def no_slow_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
 class Transfer:
     """A cluster of transactional engines, and a transfer of 1 whose steps a test sends."""
 
-    def __init__(self, nodes: int = 1, copies: int = 1) -> None:
+    def __init__(self, nodes: int = 1, copies: int = 1, **options: Any) -> None:
         ledger = TransactionLedger(EngineShardModel)
         sharding = Sharding(shard_count=2, replication_factor=copies, auto_rebalance=False)
         subject = ParticipantSubject(EngineKind(is_transactional=True, readers=2), ledger)
-        cluster = self.cluster = ParticipantCluster(nodes, sharding, subject, config=CONFIG)
+        cluster = self.cluster = ParticipantCluster(nodes, sharding, subject, config=CONFIG, **options)
         cluster.recover()
         self.payer, self.payee = (key_in(cluster.shards, shard, b"account/") for shard in (HELD, PRIMARY))
         teller = self._teller = cluster.clients[1] = EngineBankClient(1, cluster, ledger, 1_000.0)
         teller.stopped, teller._fault_rate = True, 0.0
+        self.begin()
+
+    def begin(self) -> None:
+        """Take a new id, in an open session."""
         self.send(PRIMARY, Batch(()))
-        self.id = transaction_id(PRIMARY, teller.sessions[PRIMARY].name, teller.sessions[PRIMARY].next_sequence)
+        session = self._teller.sessions[PRIMARY]
+        self.id = transaction_id(PRIMARY, session.name, session.next_sequence)
 
     def send(self, shard: int, step: Any) -> Any:
         answers: dict[int, Any] = {}
@@ -87,6 +92,24 @@ def test_query_waits_for_a_commit_that_its_shard_has_not_heard_of(node: str) -> 
 
     assert transfer.commit() == "committed"
     assert transfer.cluster.get(transfer.payer, at=node, anywhere=True) == b"-1"
+
+
+def test_query_whose_lease_has_ended_also_waits_for_the_next_holder() -> None:
+    transfer = Transfer(nodes=2, copies=2, lease=True)
+    cluster, answers = transfer.cluster, list[Any]()
+    reader = cluster.add_client(2, None, timeout_ms=10_000.0, on_result=lambda asked, item: answers.append(item))
+    transfer.prepare()
+    reader.ask(read_request(HELD, Get(transfer.payer), []))
+    cluster.run(400)
+
+    with cluster.hosts["a"].process.tasks.held(Purpose.QUERY):
+        transfer.send(HELD, Resolve(((transfer.id, False),)))
+        transfer.begin()
+        transfer.prepare()
+        transfer.commit()
+    cluster.wait_until(lambda: bool(answers), "answer")
+
+    assert answers == [[b"-1", 1]]
 
 
 def test_late_commit_stays_refused_after_a_restart() -> None:

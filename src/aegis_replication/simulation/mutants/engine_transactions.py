@@ -4,6 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from aegis_replication._core.replica import threaded_reads
 from aegis_replication._core.replica.engine_transactions import EngineTransactions
 from aegis_replication._core.transactions.commands import Resolve
 from aegis_replication._core.transactions.engine_participant import EngineParticipant
@@ -26,6 +27,11 @@ bugs.add(
     "query_overlooks_hold",
     "an engine answers a query while a transaction holds its shard",
     instead(EngineTransactions, "refusal_of", lambda waits, query: None),
+)
+bugs.add(
+    "reconfirmed_query_overlooks_hold",
+    "a query that has waited for one transaction ignores the next, although its read lease had ended",
+    instead(threaded_reads, "IGNORING_LOCKS", b""),
 )
 bugs.add(
     "command_overlooks_hold",
