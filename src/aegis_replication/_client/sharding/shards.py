@@ -25,8 +25,9 @@ from aegis_replication._client.transactions.attempt import COMMIT
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
-from aegis_replication._core.transactions.commands import TransactionId, Unsettled, primary_of
+from aegis_replication._core.transactions.commands import TransactionId, primary_of
 from aegis_replication._core.transactions.coordinator import Part, split_by_shard
+from aegis_replication._core.transactions.engine_steps import PROBE
 from aegis_replication._keys.instances.messages import QueryInstance
 from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import Shard
@@ -143,11 +144,17 @@ class ShardedRouter(Layouts):
     async def commit_whole_shards(self, parts: Mapping[GroupId, Part], seconds: float, name: str) -> BatchResult:
         """Commit the parts of a storage engine, whose shards never split.
 
-        A prepared shard serves nothing until the primary decides, so the primary must first answer a query.
+        A prepared shard serves nothing until all others have voted. So that one shard's outage doesn't spread, all
+        must answer a query before each attempt.
         """
         groups, deadline = self.layout.groups, deadline_in(seconds)
-        await groups[max(parts)].send_query(Unsettled(), seconds, name)
-        return await self._commits.commit(groups, parts, QUORUM, deadline, name)
+
+        async def probe(shard: GroupId) -> None:
+            await groups[shard].send_query(PROBE, seconds_until(deadline), name)
+
+        return await self._commits.commit(
+            groups, parts, QUORUM, deadline, name, lambda: gather_by_shard({shard: probe(shard) for shard in parts})
+        )
 
     async def _delete_range(
         self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float

@@ -1,7 +1,7 @@
 """Batches over several shards: the client sends the rounds of two-phase commit, and then releases the locks."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -56,6 +56,7 @@ class Commits:
         consistency: str | None,
         deadline: float,
         name: str,
+        before_attempt: Callable[[], Awaitable[object]] | None = None,
     ) -> BatchResult:
         """Commit all parts atomically. An attempt that hits a lock or is aborted by a leader is retried.
 
@@ -65,7 +66,11 @@ class Commits:
         coordinator = Coordinator(parts)
         await self._acquire_slot(deadline, name)
         try:
-            while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
+            while True:
+                if before_attempt is not None:
+                    await before_attempt()
+                if (result := await self._attempt(groups, coordinator, deadline, name)) is not None:
+                    break
                 if (key := coordinator.reserved_key) is not None:
                     raise KeyReserved(key)
                 if asyncio.get_running_loop().time() >= deadline:

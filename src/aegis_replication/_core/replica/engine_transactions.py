@@ -36,6 +36,7 @@ from aegis_replication.state_machine.commands import NO_SESSION
 from aegis_replication.state_machine.message import OwnCall
 
 _ALL: Final = LockSet(engine_steps.WHOLE_SHARD)
+_PROBE: Final = msgspec.msgpack.encode(engine_steps.PROBE)
 _RAW_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
 _LOGGED_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[bytes])
 
@@ -140,7 +141,7 @@ class EngineTransactions(LockWaits):
         """Return the Failure for a confirmed read that must not run now, because the shard is held; else None."""
         self.intents, self.is_active = self.participant.published, True
         holder = self._holder
-        is_exempt = query.startswith((IGNORING_LOCKS, engine_steps.UNSETTLED_PREFIX))
+        is_exempt = query.startswith((IGNORING_LOCKS, engine_steps.UNSETTLED_PREFIX)) and query != _PROBE
         return None if holder is None or is_exempt else refusal_by(holder)
 
     def queue_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:

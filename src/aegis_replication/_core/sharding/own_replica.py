@@ -53,7 +53,9 @@ class OwnReplica(PlacedReplica):
         if 2 * len(absent) > len(placement.holders):
             return f"has no majority without {', '.join(absent)}"
         replica = self._neighbors.get(shard)
-        if replica is not None and self.node in replica.raft.configuration.voters and replica.raft.leader is None:
+        if not isinstance(replica, OwnReplica) or (replica.halted and replica._is_backlog_full()):
+            return ""  # this node wouldn't hear of a leader
+        if self.node in replica.raft.configuration.voters and replica.raft.leader is None:
             return "has halted" if replica.halted else "has no leader"
         return ""
 
