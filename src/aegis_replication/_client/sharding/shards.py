@@ -150,6 +150,7 @@ class ShardedRouter(Layouts):
         groups, deadline = self.layout.groups, deadline_in(seconds)
 
         async def probe(shard: GroupId) -> None:
+            """Wait until a shard serves requests."""
             await groups[shard].send_query(PROBE, seconds_until(deadline), name)
 
         return await self._commits.commit(
