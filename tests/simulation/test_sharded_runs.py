@@ -47,7 +47,7 @@ def test_smoke_seeds_move_and_split_shards_without_violations(played: dict[int, 
 def test_shards_split_and_move_for_load_without_violations(scenario: str) -> None:
     missing = {"split_for_load", "leader_balanced", "replica_balanced"}
 
-    for seed in dict.fromkeys((28, 55, *range(29, 90))):  # the first two have hot spots, which saves minutes of search
+    for seed in dict.fromkeys((28, 50, 55, *range(29, 90))):  # the first three have hot spots, which saves minutes
         report = run(seed, scenario=scenario)
         assert report.is_good, "\n\n".join(map(str, report.failures))
         if not (missing := {kind for kind in missing if not report.faults[kind]}):
