@@ -173,6 +173,7 @@ class Writer(Limited):
         self._uses_savepoints = False
         self._plans: dict[str, Plan] = {}
         self._running: Plan | None = None  # None during the engine's own statements
+        self._schema_reads = 0
         self._serial = count()  # makes a text unique, so that it misses the cache
         self._read_schema()
 
@@ -211,20 +212,21 @@ class Writer(Limited):
     @contextmanager
     def trial(self) -> Iterator[None]:
         """Undo the changes of the block, however it ends."""
-        start = len(self._history)
+        start, schema_reads = len(self._history), self._schema_reads
         self.write("savepoint block")
         try:
             yield
         finally:
-            self._undo(start)
+            self._undo(start, has_same_schema=schema_reads == self._schema_reads)
 
-    def _undo(self, start: int) -> None:
+    def _undo(self, start: int, *, has_same_schema: bool = False) -> None:
         """Return to the innermost savepoint, which follows `start` statements, and release it."""
         if self.in_transaction:
             self.execute("rollback to block")
             self.execute("release block")
             del self._history[start:]
-            self._read_schema()
+            if not has_same_schema:
+                self._read_schema()
         else:
             self._rewind(start)
 
@@ -341,6 +343,7 @@ class Writer(Limited):
     def _read_schema(self) -> None:
         """List the tables, forget all plans, and renew the allowance of pages."""
         self._allow_pages()
+        self._schema_reads += 1
         self._plans.clear()
         self.set_authorizer(self._authorize)  # expires the cached statements, so that it sees each of them again
         tables = self.execute("pragma main.table_list").fetchall()
