@@ -155,10 +155,16 @@ def pytest_sort_files(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Apply `variants.quick` while all variants of a test are together, before any is deselected."""
+    """Apply `variants.quick` while all variants of a test are together, before any is deselected.
+
+    The further variants in the folders of FIRST also get the mark `extended`.
+    """
     made = yield
     if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
         variants.mark_others_long(made)
+        for test in made:
+            if test.nodeid.startswith(FIRST) and test.get_closest_marker("variant"):
+                test.add_marker(pytest.mark.extended)
     return made
 
 

@@ -39,6 +39,7 @@ jobs:
       - name: Install micromamba, which provides Python for Windows
         uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run
+      - run: make test-long MARKS=extended PYTHON="$(bash tools/find_python.sh 3.14)"
 
   test:
     name: make test (${{ matrix.os }}, Python ${{ matrix.python }})

@@ -17,12 +17,13 @@ from aegis_replication import sync
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import DeadlineExceeded, DiskFull, OutcomeUnknown, Overloaded, Unavailable
 from aegis_replication.shard.catalog import Sharding
+from tests.support import variants
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(0)]
 
 ROUNDS = int(os.environ.get("AEGIS_TEST_FULL_ROUNDS", "2"))
 MIB = 1024 * 1024
-VOLUME_MIB, MEMORY_MIB = 200, 200
+VOLUME_MIB = MEMORY_MIB = int(os.environ.get("AEGIS_TEST_FULL_MIB", "200"))
 VALUE_BYTES, BATCH_KEYS = 16 * 1024, 32
 HUNG_SECONDS = 60.0
 REFUSED_SECONDS = 3.0  # for which a write is tried. A cluster that is still making room then is filled further later.
@@ -82,11 +83,9 @@ def fill(database: sync.Client, numbers: Iterator[int], stored: list[int]) -> st
     ("limit", "store", "shards"),
     [
         ("disk", "memory", 0),
-        ("disk", "disk", 0),
-        ("disk", "memory", 4),
         ("disk", "disk", 4),
         ("memory", "memory", 0),
-        ("memory", "memory", 4),
+        *variants.long(("disk", "disk", 0), ("disk", "memory", 4), ("memory", "memory", 4)),
     ],
 )
 def test_full_cluster_is_restarted_backed_up_and_half_emptied_and_then_takes_writes(
