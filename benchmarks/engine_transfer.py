@@ -99,7 +99,7 @@ class Plain(StorageEngine):
 
 
 class Transactional(Plain, TransactionalEngine):
-    """The same engine, with the node's metadata in its database."""
+    """A `Plain` engine that keeps the node's metadata in its database."""
 
     def save_metadata(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Store the changes."""

@@ -1,4 +1,4 @@
-"""What the queues of one client share. It lies outside `queues`, which a client imports only when it uses a queue."""
+"""The state that a client's queues share. It lies outside `queues`, which a client imports only at first use."""
 
 from typing import Generic, Protocol, TypeVar
 from weakref import WeakValueDictionary

@@ -55,7 +55,7 @@ class DurableSessionMachine(SessionMachine):
 
     @property
     def own(self) -> DurableCommandMachine:
-        """The same machine as `inner`, by its own type."""
+        """The machine `inner`, typed as a DurableCommandMachine."""
         return cast(DurableCommandMachine, self.inner)
 
     @own.setter

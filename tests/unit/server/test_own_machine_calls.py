@@ -297,7 +297,7 @@ def test_raft_node_without_a_client_port_returns_results_of_any_size():
 
 
 class PanicException(BaseException):
-    """What an extension written in Rust raises."""
+    """The exception that an extension written in Rust raises when it panics."""
 
 
 @pytest.mark.parametrize("error", [PanicException, asyncio.CancelledError])

@@ -90,5 +90,5 @@ class QueueSettings:
 
     @property
     def _shared(self) -> QueueState[QueueClock, Claimer]:
-        """What the client's queues share in this process."""
+        """The state that the client's queues share in this process."""
         return self.dispatcher.queues

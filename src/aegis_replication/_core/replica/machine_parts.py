@@ -32,7 +32,7 @@ _Part = TypeVar("_Part")
 
 
 class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machine's observers refer to its replica
-    """What a machine consists of. A part that it lacks is None."""
+    """The parts of a replica's state machine. A part that it lacks is None."""
 
     machine: Machine  # the outermost wrapper, which takes the entries and the queries
     sessions: SessionMachine | None

@@ -1,4 +1,4 @@
-"""What a node's status and log say about the checkpoints and transfers of its storage engines."""
+"""Reports the checkpoints and transfers of a node's storage engines in its status and log."""
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping

@@ -24,7 +24,7 @@ STUCK_SECONDS: Final = 40.0
 """After this time, a handler, commit or flush is stuck. Any call may take 30 s without a change of leader."""
 
 WHOLE_STATE_STUCK_SECONDS: Final = 600.0
-"""The same for work that grows with the state, such as a checkpoint, which the next leader would have to repeat."""
+"""After this time, work that grows with the state, such as a checkpoint, is stuck. The next leader would repeat it."""
 
 _PACKAGE_PATH: Final = os.path.dirname(aegis_replication.__file__) + os.sep
 _FRAMES_MAX: Final = 4

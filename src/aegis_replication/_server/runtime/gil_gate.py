@@ -38,7 +38,7 @@ def is_gil_free(sleep_seconds: float, is_needed: Callable[[], bool]) -> bool:
 
 
 class _Occupant:
-    """What is known of the thread of a running task."""
+    """The observed state of a running task's thread."""
 
     _cpu_ns, _used_at, _exempt_until = -1, 0.0, 0.0
 

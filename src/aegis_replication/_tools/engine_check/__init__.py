@@ -1,4 +1,4 @@
-"""What `testing.check_machine` does with a StorageEngine.
+"""The checks that `testing.check_machine` runs on a StorageEngine.
 
 Reading order: `driver`, `history`, `rules`, `crashes`, `trials`.
 """

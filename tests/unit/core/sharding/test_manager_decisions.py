@@ -24,7 +24,7 @@ MOVE, SPLIT, MERGE = MoveReplica(3, "n3", "n4"), SplitShard(3, 1, b"k"), MergeSh
 
 
 class View:
-    """What the manager knows: three settled shards on `VOTERS` that n1 leads, and the empty node n4."""
+    """The manager's view of a cluster: three settled shards on `VOTERS` that n1 leads, and the empty node n4."""
 
     def __init__(self):
         placements = {

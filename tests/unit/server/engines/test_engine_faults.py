@@ -1,4 +1,4 @@
-"""What a node does when its engine raises, returns the wrong thing, or has the wrong files."""
+"""Tests a node whose engine raises, returns the wrong thing, or has the wrong files."""
 
 import asyncio
 import sqlite3

@@ -25,7 +25,7 @@ class Transactions(Protocol):
 
 
 class IndexClient:
-    """What collections use of an async or blocking client: its transactions and its dispatcher."""
+    """The parts of an async or blocking client that collections use: its transactions and its dispatcher."""
 
     def __init__(self, client: object) -> None:
         self.transactions: Transactions = async_form(client)
