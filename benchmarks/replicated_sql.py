@@ -1,4 +1,4 @@
-"""Measures the cost of indexing or copying a large database of examples/sql_engine.py.
+"""Measure the cost of indexing or copying a large database of examples/sql_engine.py.
 
 `--what index`: a table is filled, and gets an index under load. All settings are the defaults. Linux.
 `--what transfer`: a database is filled, and a fourth node joins under load. All settings are the defaults. Linux.
