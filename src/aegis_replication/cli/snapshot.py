@@ -119,6 +119,8 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     path
         A snapshot file, or the data directory of a stopped node, in which case the newest snapshot is used.
     """
+    if path.is_file() and is_backup(path):
+        raise InvalidArgument(f"{path} is a backup, not a snapshot: use `aegis snapshot inspect`, or restore it first")
     with _open_snapshot(path) as (found, pieces, whose):
         if whose:
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")

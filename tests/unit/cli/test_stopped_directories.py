@@ -115,6 +115,13 @@ def test_damaged_snapshot_gives_a_one_line_error(aegis, directory):
     assert ran.err.count("\n") == 1
 
 
+def test_snapshot_dump_says_that_a_file_is_a_backup(aegis):
+    ran = aegis("snapshot", "dump", str(Path(__file__).parents[2] / "golden" / "shards-2.backup"))
+
+    assert ran.code == exit_codes.USAGE
+    assert "is a backup, not a snapshot: use `aegis snapshot inspect`" in ran.err
+
+
 @variants.quick("words3")
 @pytest.mark.parametrize("words", [("wal", "dump"), ("wal", "verify"), ("snapshot", "list"), ("snapshot", "dump")])
 def test_path_that_is_not_a_data_directory_gives_a_one_line_error(aegis, tmp_path, words):

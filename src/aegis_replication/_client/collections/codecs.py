@@ -235,6 +235,8 @@ def _check_class(kind: Any, value: object) -> None:
 
 def _encode_nested(by_alias: bool, value: Any) -> msgspec.Raw:
     """Encode a pydantic model that is a field of a dataclass or struct."""
+    if value is msgspec.UNSET:
+        raise FieldError("", "UNSET is no value: to remove a field, put the whole record without it")
     kind: type = type(value)
     if not needs_pydantic(kind):
         raise FieldError("", f"JSON can't hold a {kind.__name__}, so the collection needs codec=")

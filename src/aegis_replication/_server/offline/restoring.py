@@ -44,7 +44,7 @@ OnProgress: TypeAlias = Callable[[int, int], None]
 
 _Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes], int]]  # with the number of pieces
 
-_IGNORED_DIRECTORY_ENTRIES = frozenset(("lost+found",))  # a directory that is a file system of its own has this
+_IGNORED_DIRECTORY_ENTRIES = frozenset(("lost+found", ".DS_Store"))  # made by mkfs and by the Finder of macOS
 _LOG_SEGMENTS = 3  # of a new log: the current one, the next one and the reserve
 
 

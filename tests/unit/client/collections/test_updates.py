@@ -425,3 +425,11 @@ def test_update_keeps_undeclared_members_if_a_field_is_encoded_differently_each_
         views: int = 0
 
     assert updated(Account, {"secret": "a", "color": "red"}, increment={"views": 1})["color"] == "red"
+
+
+def test_update_refuses_unset_and_advises_put():
+    class Profile(msgspec.Struct):
+        age: int | msgspec.UnsetType = msgspec.UNSET
+
+    with pytest.raises(InvalidValue, match=r"field 'age'.*put the whole record"):
+        updated(Profile, {"age": 36}, set={"age": msgspec.UNSET})

@@ -241,6 +241,12 @@ def test_restore_rejects_a_directory_with_unrelated_files(made, tmp_path):
         restore_backup(made, tmp_path)
 
 
+def test_restore_accepts_a_directory_with_only_a_ds_store_file(made, tmp_path):
+    (tmp_path / ".DS_Store").write_text("")
+
+    assert restore_backup(made, tmp_path).node == "m1"
+
+
 def test_restore_under_the_old_cluster_name_requires_same_cluster(made, tmp_path):
     with pytest.raises(WrongIdentity, match="--same-cluster"):
         restore_backup(made, tmp_path / "m1", cluster="local")
