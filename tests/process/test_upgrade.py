@@ -1,15 +1,19 @@
 """Tests of rolling upgrades under load. The older release is usually this one, limited to an older format."""
 
 import asyncio
+import os
 import subprocess
+import sys
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status
+from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status, local_sharding
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from tests.support.copies import compare_replicas
@@ -22,6 +26,7 @@ SEED = 20261124
 HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
 RELEASE = "6b86c63"  # the last one without watches and leases
+PREVIOUS_COMMIT, PREVIOUS_VERSION, PREVIOUS_FORMAT = "e7efbc8d", "0.4.0", 11
 
 
 async def until(what: str, is_true) -> None:
@@ -31,12 +36,18 @@ async def until(what: str, is_true) -> None:
         await asyncio.sleep(0.02)
 
 
+def first_group(node: NodeProcess) -> dict:
+    """Return the status of the node's only group, or of its catalog if it has shards."""
+    groups = ask_status(node.client_address)["groups"]
+    return groups[min(groups, key=int)]
+
+
 def group_of(node: NodeProcess) -> dict:
     """Return the node's group status once it responds. Other nodes may already serve while it starts."""
     deadline = time.monotonic() + HUNG_SECONDS
     while True:
         try:
-            return ask_status(node.client_address)["groups"]["1"]
+            return first_group(node)
         except Unavailable:
             assert time.monotonic() < deadline, f"hung: {node.client_address} does not answer"
             time.sleep(0.02)
@@ -48,7 +59,7 @@ def formats(cluster: LocalProcesses) -> set[int]:
 
 def has_applied(node: NodeProcess, index: int) -> bool:
     try:
-        return ask_status(node.client_address)["groups"]["1"]["applied_index"] >= index
+        return first_group(node)["applied_index"] >= index
     except Unavailable:
         return False
 
@@ -114,19 +125,20 @@ async def test_rolling_upgrade_under_load_succeeds_and_prevents_downgrade(cluste
     assert compare_replicas({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
-@pytest.fixture
-def released_source(tmp_path) -> Path:
+def unpack_release(commit: str, tmp_path: Path) -> Path:
+    """Unpack the source and the examples of a commit, and return the source's directory."""
     archive = tmp_path / "release.tar"
-    command = ["git", "-C", Path(__file__).parents[2], "archive", "-o", archive, RELEASE, "src"]
+    command = ["git", "-C", Path(__file__).parents[2], "archive", "-o", archive, commit, "src", "examples"]
     if subprocess.run(command, check=False, capture_output=True).returncode:
-        pytest.skip(f"this copy of the repository lacks the commit {RELEASE}")
+        pytest.skip(f"this copy of the repository lacks the commit {commit}")
     subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
     return tmp_path / "src"
 
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(released_source, tmp_path, loaded):
+async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(tmp_path, loaded):
+    released_source = unpack_release(RELEASE, tmp_path)
     with LocalProcesses(tmp_path / "cluster", environment={"PYTHONPATH": str(released_source)}) as cluster:
         await asyncio.to_thread(start_all, cluster)
 
@@ -145,3 +157,56 @@ async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(rel
             lost = await load.find_lost()
 
     assert (lost, kinds) == ([], ["put", "expire"])
+
+
+@contextmanager
+def counting(url: str, kind: str, version: str, *paths: Path) -> Iterator[Callable[[], None]]:
+    """Run counting_client.py with `paths` as its PYTHONPATH, and yield a function that waits for more of its writes."""
+    log = Path(f"client-{version}.log")
+    command = [sys.executable, "-P", Path(__file__).with_name("counting_client.py"), url, kind, version]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
+
+    def wait_more() -> None:
+        target, deadline = log.stat().st_size + 10, time.monotonic() + HUNG_SECONDS
+        while log.stat().st_size < target:
+            assert time.monotonic() < deadline, f"the client of {version} has stopped writing"
+            time.sleep(0.02)
+
+    with log.open("wb") as out, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, env=environment) as client:
+        yield wait_more
+    assert (client.returncode, log.read_text().split()[0]) == (0, version)
+
+
+def replica_formats(cluster: LocalProcesses) -> set[int]:
+    answers = cluster.status(timeout=HUNG_SECONDS).values()
+    return {group["format"] for answer in answers if answer for group in answer["groups"].values()}
+
+
+@pytest.mark.long
+@pytest.mark.tcp_only
+@pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 2), ("accounts", None)])
+async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(kind, shards, tmp_path, monkeypatch):
+    source, examples = unpack_release(PREVIOUS_COMMIT, tmp_path), tmp_path / "examples"
+    monkeypatch.chdir(examples)  # upgraded nodes also run the released machine
+    with LocalProcesses(
+        tmp_path / "cluster",
+        sharding=local_sharding(shards, 3),
+        options=["--state-machine", "sqlite_machine:accounts"] if kind == "accounts" else [],
+        environment={"PYTHONPATH": str(source)},
+    ) as cluster:
+        cluster.start_and_wait()
+        cluster.wait_caught_up()
+        with (
+            counting(cluster.url, kind, PREVIOUS_VERSION, source, examples) as wait_for_old_client,
+            counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
+        ):
+            for name in sorted(cluster.nodes):
+                wait_for_old_client()
+                wait_for_new_client()
+                await until("all write the old format", lambda: replica_formats(cluster) == {PREVIOUS_FORMAT})
+                upgrade(cluster, name, "PYTHONPATH")
+            await until("all write the new format", lambda: replica_formats(cluster) == {FORMAT_HIGHEST})
+            wait_for_old_client()
+            wait_for_new_client()
+
+        assert set(cluster.stop().values()) == {0}
