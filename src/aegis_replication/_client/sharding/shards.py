@@ -25,9 +25,8 @@ from aegis_replication._client.transactions.attempt import COMMIT
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
-from aegis_replication._core.transactions.commands import TransactionId, primary_of
+from aegis_replication._core.transactions.commands import PROBE, TransactionId, primary_of
 from aegis_replication._core.transactions.coordinator import Part, split_by_shard
-from aegis_replication._core.transactions.engine_steps import PROBE
 from aegis_replication._keys.instances.messages import QueryInstance
 from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import Shard

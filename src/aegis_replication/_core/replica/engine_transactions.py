@@ -18,6 +18,7 @@ from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.transactions import engine_steps
 from aegis_replication._core.transactions.commands import (
     IGNORING_LOCKS,
+    PROBE,
     Prepare,
     Resolution,
     Resolve,
@@ -36,7 +37,7 @@ from aegis_replication.state_machine.commands import NO_SESSION
 from aegis_replication.state_machine.message import OwnCall
 
 _ALL: Final = LockSet(engine_steps.WHOLE_SHARD)
-_PROBE: Final = msgspec.msgpack.encode(engine_steps.PROBE)
+_PROBE: Final = msgspec.msgpack.encode(PROBE)
 _RAW_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
 _LOGGED_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[bytes])
 

@@ -161,6 +161,9 @@ class Unsettled(Message, frozen=True, tag=39):
     validate = accept_any  # decoding has checked the id
 
 
+PROBE: Final = Unsettled(only=bytes(_ID.size))
+"""Asks whether an engine's shard could vote. It lists nothing, and unlike other Unsettled queries waits for a hold."""
+
 IGNORING_LOCKS: Final = b"\x92\x28"
 """The prefix that turns an encoded query into [40, query], which reads the last resolved values of locked keys."""
 

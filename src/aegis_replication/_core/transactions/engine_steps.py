@@ -10,12 +10,12 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, transaction_id
+from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.log import FORMAT_ENGINE_TRANSACTIONS
 from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.commands import SESSION_BYTES, Batch
+from aegis_replication.state_machine.commands import Batch
 from aegis_replication.state_machine.message import Footprint, OwnCall
 from aegis_replication.state_machine.misdirected import explain_own_machine
 
@@ -26,9 +26,6 @@ STORED_NAME: Final = b"transactions"
 """The key of unresolved transactions in the metadata, and the start of their piece. A session's name is longer."""
 
 UNSETTLED_PREFIX: Final = msgspec.msgpack.encode(Unsettled())[:2]
-
-PROBE: Final = Unsettled(only=transaction_id(0, bytes(SESSION_BYTES), 0))
-"""Asks whether a shard could vote. It lists nothing, and unlike any other Unsettled, it waits for the holder."""
 
 
 class EnginePart(Batch, frozen=True):
