@@ -10,9 +10,11 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 CTRL_C, CTRL_BREAK = 0, 1
+_STOP_SECONDS = 20.0
 
 
 class Console:
@@ -39,6 +41,10 @@ class Console:
         self._key.write_text(str(event))
 
     def close(self) -> None:
+        """Stop the program. Ctrl-C comes first, because a kill would leave its children running."""
+        self.press(CTRL_C)
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(_STOP_SECONDS)
         self.process.kill()
         self.process.wait()
 
