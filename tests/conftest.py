@@ -101,7 +101,7 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid: str) -> str:
         """Return the name of a test's group."""
         file = nodeid.partition("::")[0]
-        if file.startswith("tests/process/"):
+        if file.startswith(("tests/process/", "tests/windows/")):
             return f"tests/process/{self._files.setdefault(file, len(self._files)) % 2}"
         return file
 
