@@ -17,72 +17,44 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import _COMMANDS, main
 from aegis_replication.cli.output import shell_quote
 from aegis_replication.errors import ConfigError
+from tests.support.consoles import CTRL_BREAK, CTRL_C, Console
 from tests.support.waiting import until
 
 AEGIS = [sys.executable, "-m", "aegis_replication"]
 HUNG_SECONDS = 120
-CTRL_C, CTRL_BREAK = 0, 1
 EVERY_BYTE = bytes(range(256)) + b"\r\n\n\x1a"
 
-# Runs the command, and sends an event to its whole console, as the keyboard does, once a file names the event.
-# Wine can't send Ctrl-Break, so there a thread raises the signal, as the C runtime would.
-WITH_KEYBOARD = """
-import ctypes, pathlib, runpy, signal, sys, threading, time
-kernel, key = ctypes.WinDLL("kernel32"), pathlib.Path(sys.argv.pop(1))
-kernel.SetConsoleCtrlHandler(None, False)  # ignoring Ctrl-C is inherited
-def press():
-    while not (event := key.read_text()):
-        time.sleep(0.05)
-    if not kernel.GenerateConsoleCtrlEvent(int(event), 0) and event == "1":
-        signal.raise_signal(signal.SIGBREAK)
-threading.Thread(target=press, daemon=True).start()
-runpy.run_module("aegis_replication", run_name="__main__")
-"""
 
-
-class Console:
-    """A command in a hidden console of its own."""
+class Command(Console):
+    """The command `aegis` in a hidden console of its own."""
 
     def __init__(self, directory: Path, words: tuple[str, ...]) -> None:
-        self._key, self._log = directory / "key", directory / "output"
-        self._key.write_text("")
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-c", WITH_KEYBOARD, str(self._key), *words],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                creationflags=subprocess.CREATE_NO_WINDOW,
-            )
-
-    @property
-    def output(self) -> str:
-        return self._log.read_text(encoding="utf-8", errors="replace")
+        (directory / "run.py").write_text("import runpy; runpy.run_module('aegis_replication', run_name='__main__')")
+        super().__init__(directory, "command", "run.py", *words)
 
     def wait_for(self, text: str) -> None:
         until(text, lambda: text in self.output or self.process.poll() is not None)
         assert text in self.output
 
-    def press(self, event: int) -> int:
-        self._key.write_text(str(event))
+    def stop_with(self, event: int) -> int:
+        self.press(event)
         return self.process.wait(HUNG_SECONDS)
 
 
 @pytest.fixture
-def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Console]]:
+def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Command]]:
     (tmp_path / "temp").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "temp"))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    started: list[Console] = []
+    started: list[Command] = []
 
-    def start(*words: str) -> Console:
-        started.append(Console(tmp_path, words))
+    def start(*words: str) -> Command:
+        started.append(Command(tmp_path, words))
         return started[-1]
 
     yield start
     for each in started:
-        each.process.kill()
-        each.process.wait()
+        each.close()
 
 
 @pytest.fixture
@@ -128,7 +100,7 @@ def test_node_stops_cleanly_on_ctrl_c_and_ctrl_break_and_keeps_its_data(console,
         with sync.connect(clients, timeout=60) as db:
             assert db.increment("starts") == count
 
-        assert node.press(event) == exit_codes.OK
+        assert node.stop_with(event) == exit_codes.OK
         assert node.output.endswith("stopped; everything acknowledged is on disk\n")
 
 
@@ -137,7 +109,7 @@ def test_interrupted_client_command_cleans_up(console, db, event):
     leader = console("elect", "boss", "elected", "--ttl", "3600")
     leader.wait_for("elected")
 
-    assert leader.press(event) == exit_codes.INTERRUPTED
+    assert leader.stop_with(event) == exit_codes.INTERRUPTED
     assert leader.output == "elected\ninterrupted\n"
     assert db.election("boss").leader() is None
 
@@ -188,7 +160,7 @@ def test_demo_obeys_a_second_terminal_and_ctrl_c_removes_everything(console, tmp
     assert main(["demo", "start", "n1"]) == exit_codes.OK
     assert "started n1: it answers" in capfd.readouterr().err
 
-    assert demo.press(CTRL_C) == exit_codes.OK
+    assert demo.stop_with(CTRL_C) == exit_codes.OK
     assert "unexpectedly" not in demo.output
     assert demo.output.endswith("stopped\n")
     assert list((tmp_path / "temp").iterdir()) == []
