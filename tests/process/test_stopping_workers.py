@@ -5,13 +5,14 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from aegis_replication import sync
 from tests.support.shared_nodes import no_node_left, node_of
-from tests.support.waiting import HUNG_SECONDS
+from tests.support.waiting import HUNG_SECONDS, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")
 
@@ -27,7 +28,7 @@ POOL, BLOCKING, ASYNC = snippets_of("queues.md")  # a further one needs a test t
 
 # What the guide defines in earlier snippets. Its work reports that it has begun, and lasts until the input ends.
 PROLOGUE = """
-import asyncio, os
+import asyncio, os, select
 from dataclasses import dataclass
 import aegis_replication as aegis
 
@@ -37,7 +38,8 @@ class Mail:
 
 def print(*words, flush=False):
     os.write(1, b"working\\n")
-    os.read(0, 1)
+    while not select.select([0], [], [], 1)[0]:  # an endless wait can miss the signal
+        pass
 
 async def send(message):
     os.write(1, b"working\\n")
@@ -60,13 +62,17 @@ def directory(tmp_path):
         yield directory
 
 
+@contextmanager
 def start(directory, snippet):
-    """Return the process of a worker that is in the block of its job."""
+    """Yield the process of a worker that is in the block of its job, and kill it if it outlasts the test."""
     snippet = snippet.replace('sync.connect("127.0.0.1:7480")', 'sync.open("data", shared=True)')
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}
-    worker = subprocess.Popen([sys.executable, "-c", PROLOGUE + snippet], cwd=directory.parent, **options)
-    assert worker.stdout.readline() == b"working\n"
-    return worker
+    with subprocess.Popen([sys.executable, "-c", PROLOGUE + snippet], cwd=directory.parent, **options) as worker:
+        try:
+            assert worker.stdout.readline() == b"working\n"
+            yield worker
+        finally:
+            worker.kill()
 
 
 def terminate(worker, directory):
@@ -99,3 +105,22 @@ def test_worker_with_a_stop_flag_finishes_its_job(directory):
         worker.communicate(timeout=HUNG_SECONDS)
 
     assert (worker.returncode, jobs_left(directory)) == (0, [])
+
+
+# Like a signal that arrives just before a wait, one that another thread receives doesn't wake the main thread.
+UNWOKEN = """
+import signal, threading
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("snippet", [BLOCKING, POOL], ids=["blocking", "pool"])
+def test_idle_worker_stops_at_a_signal_that_interrupts_no_wait(directory, snippet):
+    with start(directory, UNWOKEN + snippet) as worker:
+        worker.stdin.close()
+        until("the job is done", lambda: not jobs_left(directory))
+        worker.send_signal(signal.SIGTERM)
+
+        assert worker.wait(HUNG_SECONDS) == 0

@@ -9,8 +9,11 @@ from typing import Final
 
 assert sys.platform != "win32"
 
-LOCK_WAIT_SECONDS: Final[float] = -1
-"""The timeout of each `Lock.acquire` in a wait during which signal handlers must run; -1 for none."""
+LOCK_WAIT_SECONDS: Final[float] = 1.0
+"""The timeout of each `Lock.acquire` in a wait during which signal handlers must run.
+
+A signal doesn't interrupt the wait if it arrives just before, or in another thread. Its handler then runs afterwards.
+"""
 
 READABLE: Final = 1  # POLLIN and POLLOUT, which eventlet removes from `select`
 WRITABLE: Final = 4
