@@ -13,6 +13,7 @@ from operator import is_
 from typing import Any
 from uuid import UUID
 
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._classes.containers import Managed
 
 _NUMBER_TYPES = frozenset((bool, int, float))
@@ -164,10 +165,10 @@ def _sort_deterministically(members: Iterable[Any]) -> list[Any]:
     if not _TOTALLY_ORDERED_TYPES.issuperset(map(type, chain.from_iterable(listed)) if types == {tuple} else types):
         listed.sort(key=repr)  # a partial order, such as that of frozensets, depends on the order of its input
     try:
-        listed.sort()
-    except (TypeError, ArithmeticError):  # members of several types or without an order, or a decimal NaN
-        listed.sort(key=repr)
-    return listed
+        return sorted(listed)
+    except Exception as error:  # members of several types or without an order; a user's `__lt__` may raise anything
+        raise_unless_repeated(error, sorted, listed)
+        return sorted(listed, key=repr)
 
 
 def _wrap_set_operator(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:

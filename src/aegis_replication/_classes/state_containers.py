@@ -33,7 +33,7 @@ def replace_containers(value: Any, newer: NewerFields, *, sets: bool, dicts: boo
         return (OrderedSet if kind is set else OrderedFrozenSet)(replaced(value))
     if kind is dict:
         items = [*zip(replaced(value), replaced(value.values()), strict=True)]
-        if dicts and any(type(part) is datetime for key in value for part in parts_within(key)):
+        if dicts and (not value or any(type(part) is datetime for key in value for part in parts_within(key))):
             return LocalTimeDict(items)
         value.clear()
         value.update(items)

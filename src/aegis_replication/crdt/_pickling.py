@@ -18,7 +18,12 @@ class NewActor:
     """A placeholder that each load turns into a random actor id, since the original and other loads may write too."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return secrets.token_hex, (8,)
+        return new_actor, ()
+
+
+def new_actor() -> str:
+    """Return a random actor id. Stored pickles name this function, so an unpickler needn't allow another package."""
+    return secrets.token_hex(8)
 
 
 def restore(replica: Any, saved: tuple[Any, dict[str, Any]]) -> None:

@@ -197,6 +197,22 @@ def test_dict_finds_a_local_time_in_the_repeated_hour(keys, key_of, values, one,
     assert run(lambda times: (times.pop(second), times.__delitem__(first), times)) == repr((one, None, {}))
 
 
+def test_empty_nested_dict_keeps_both_occurrences_of_the_repeated_hour():
+    box = Box(list[dict[datetime, int]], [{}])
+
+    box.change(lambda held: held.held[0].update((REPEATED_HOUR.replace(fold=fold), fold) for fold in (0, 1)))
+
+    assert box.look(lambda held: list(held.held[0].values())) == "[0, 1]"
+
+
+@dataclass(frozen=True)
+class Price:
+    currency: str
+
+    def __lt__(self, other):
+        raise ValueError("the currencies differ")
+
+
 NAMES = [f"name {number:03}" for number in range(100)]
 Letter = enum.Enum("Letter", list("abcdefghij"))
 
@@ -211,6 +227,7 @@ Letter = enum.Enum("Letter", list("abcdefghij"))
         (str | int, [*NAMES, 0]),
         (Letter, list(Letter)),
         (Tag, list(map(Tag, NAMES))),
+        (Price, list(map(Price, NAMES))),
         (frozenset[str], [frozenset([each]) for each in NAMES]),
     ],
 )

@@ -1,6 +1,7 @@
 """Tests of pickling and copying replicas, deltas and contexts."""
 
 import copy
+import io
 import pickle  # noqa: TID251  # users' programs pickle
 import threading
 import time
@@ -281,3 +282,16 @@ def test_pickles_of_an_earlier_release_can_be_updated_independently():
 
     assert (bag.value(), other.value()) == ({"x": 3}, {"x": 12})
     assert (counter.value(), clock.increment("a").to_dict()) == (2, {"a": 2})
+
+
+def test_pickled_replica_names_only_this_package_and_builtins():
+    packages = set()
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module, name):
+            packages.add(module.partition(".")[0])
+            return super().find_class(module, name)
+
+    Unpickler(io.BytesIO(pickle.dumps(ORSet("a")))).load()
+
+    assert packages - {"builtins"} == {"aegis_replication"}

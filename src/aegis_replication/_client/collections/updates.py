@@ -127,7 +127,7 @@ class Update:
         schema, key = self._schema, self.key
         with suppress(InvalidValue, FieldError):
             record, expected = schema.decode(key, msgspec.json.encode(members)), schema.decode(key, data)
-            if (encoded := schema.encode(key, expected)) == schema.encode(key, expected):
+            if (encoded := schema.encode(key, expected)) == schema.encode(key, schema.decode(key, data)):
                 return schema.encode(key, record) == encoded
             RoundTrip(schema.kind).check(expected, record)  # the bytes differ each time, as with an encrypted field
             return True

@@ -433,3 +433,13 @@ def test_update_refuses_unset_and_advises_put():
 
     with pytest.raises(InvalidValue, match=r"field 'age'.*put the whole record"):
         updated(Profile, {"age": 36}, set={"age": msgspec.UNSET})
+
+
+def test_update_keeps_undeclared_members_if_a_field_is_decoded_differently_each_time():
+    loads = count()
+
+    class Account(pydantic.BaseModel):
+        loaded: Annotated[int, pydantic.AfterValidator(lambda _: next(loads)), aegis.Lossy]
+        views: int = 0
+
+    assert updated(Account, {"loaded": 0, "color": "red"}, increment={"views": 1})["color"] == "red"
