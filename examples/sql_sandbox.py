@@ -224,6 +224,7 @@ class Writer(Limited):
         if self.in_transaction:
             self.execute("rollback to block")
             self.execute("release block")
+            self._reload_full_text()
             del self._history[start:]
             if not has_same_schema:
                 self._read_schema()
@@ -266,11 +267,17 @@ class Writer(Limited):
         self._uses_savepoints = True
         try:
             self.rollback()
+            self._reload_full_text()
             for statement in self._history:
                 self.execute(*statement).fetchall()
             self._read_schema()
         except sqlite3.Error as error:
             raise RuntimeError("the transaction can't be restored") from error
+
+    def _reload_full_text(self) -> None:
+        """Make FTS5 read its settings again. It would keep one that was rolled back, until this node restarts."""
+        if self._full_text:
+            self.execute("pragma writable_schema = reset")
 
     def _allow_pages(self) -> None:
         """Let the file grow by NEW_PAGES_MAX from its present size."""

@@ -170,6 +170,17 @@ def test_full_text_functions_work_in_commands_and_queries(db):
     assert found.rows == db.rows(search) == [("green [tea]",)]
 
 
+@pytest.mark.parametrize("earlier", [[], [insert("now")]], ids=["first failure", "within a savepoint"])
+def test_failed_command_leaves_no_full_text_setting(db, earlier):
+    search = "select rank from words('tea')"
+    _, before = db.batch("insert into words values ('green tea')", search)
+    setting = Execute("insert into words (words, rank) values ('rank', 'bm25(11.0)')")
+
+    *_, after = db.batch(*earlier, Transaction([setting, insert("now")]), search)
+
+    assert after.rows == before.rows
+
+
 def test_added_column_cannot_change_what_an_index_holds(db):
     db.given("insert into child values (1)", 'create index i on child (lower("email"))')
 
