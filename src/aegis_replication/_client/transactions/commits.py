@@ -64,17 +64,17 @@ class Commits:
         ShardSplit is raised. If a key is reserved, KeyReserved is raised.
         """
         coordinator = Coordinator(parts)
+        if before_attempt is not None:
+            await before_attempt()  # without a slot, so that an outage leaves the slots to commits on other shards
         await self._acquire_slot(deadline, name)
         try:
-            while True:
-                if before_attempt is not None:
-                    await before_attempt()
-                if (result := await self._attempt(groups, coordinator, deadline, name)) is not None:
-                    break
+            while (result := await self._attempt(groups, coordinator, deadline, name)) is None:
                 if (key := coordinator.reserved_key) is not None:
                     raise KeyReserved(key)
                 if asyncio.get_running_loop().time() >= deadline:
                     raise Unavailable(f"{name}: timed out waiting for other transactions, and wrote nothing: try again")
+                if before_attempt is not None:
+                    await before_attempt()
         finally:
             self._slots.release()
         if result and groups[coordinator.anchor].is_level_all(consistency):

@@ -72,6 +72,18 @@ async def test_transaction_that_finds_a_shard_held_holds_no_other(is_retry, monk
         assert await waiting == [2, 1]
 
 
+async def test_transactions_that_wait_for_a_shard_do_not_block_those_on_other_shards(monkeypatch):
+    monkeypatch.setattr("aegis_replication._client.transactions.commits.COMMITS_MAX", 1)
+    async with running(1) as (cluster, db, _):
+        await send(db, MIDDLE, Prepare(HOLDER, part()))
+        waiting = asyncio.create_task(add_to(db, LOW, MIDDLE))
+        await until(lambda: waiter_count(cluster, MIDDLE))
+
+        assert await add_to(db, LOW, HIGH) == [1, 1]
+        await send(db, MIDDLE, Resolve(((HOLDER, False),)))
+        assert await waiting == [2, 1]
+
+
 @pytest.mark.parametrize("halted", [LOW, MIDDLE])
 async def test_no_shard_is_prepared_while_any_other_is_halted(halted):
     async with running(1) as (cluster, db, controls):
