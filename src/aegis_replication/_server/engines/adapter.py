@@ -13,6 +13,7 @@ from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication._server.engines.faults import guarded
 from aegis_replication._server.engines.handlers import Handlers
 from aegis_replication.config.per_replica import ReplicaInfo
+from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import DurableCommandMachine, SessionRows
@@ -42,6 +43,7 @@ class EngineAdapter:
 
     def __init__(self, engine: StorageEngine, replica: ReplicaInfo) -> None:
         engine.replica = replica
+        engine.now = _EPOCH  # `begin` may read it, and stores metadata before the first entry
         handlers = Handlers(engine)
         self.engine, self.kind, self.check = engine, engine.kind, engine.check
         self.comparable_format = engine.comparable_format
@@ -62,7 +64,13 @@ class EngineAdapter:
             self._install(self._directories.new_temporary(), NOTHING, {})
         if self._transactional is None:
             return 0, 0
-        position, self._sessions = metadata.load(self._transactional)
+        try:
+            position, self._sessions = metadata.load(self._transactional)
+        except StorageError as error:
+            raise StorageError(
+                f"{self._directories.live} has no metadata: if files were lost, move that directory away, so that the "
+                f"node fetches the state from the leader; otherwise, {error}"
+            ) from None
         return position.term, position.index
 
     def _open(self, directory: Path) -> None:

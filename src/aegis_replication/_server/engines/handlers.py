@@ -48,7 +48,7 @@ def _run(method: Callable[[Any], Any], request: Any) -> Any:
     try:
         result = method(request)
     except CommandFailed as refusal:
-        return Failure(FAILED, (refusal.kind, refusal.message))
+        return Failure(FAILED, (refusal.kind, str(refusal.message)))
     finally:
         record_handler(began_at)
     if isinstance(result, _NOT_ENCODED):

@@ -115,3 +115,34 @@ async def test_a_result_of_the_wrong_type_fails_only_its_caller():
 def test_a_generator_function_is_refused(method):
     with pytest.raises(aegis.InvalidArgument, match="is a generator"):
         Handlers(type("Lazy", (Tally,), {method: rows})())
+
+
+async def test_start_names_the_directory_of_an_engine_that_has_lost_files(tmp_path):
+    async with cluster_of(SqliteTally, Controls(), 1, directory=tmp_path) as cluster:
+        await add(cluster.client(), 1)
+        await cluster.stop("n1")
+        next(tmp_path.rglob("tally.db")).unlink()
+
+        with pytest.raises(aegis.StorageError, match="engine-state has no metadata: if files were lost, move"):
+            await cluster.start("n1")
+
+
+async def test_begin_may_read_the_time_before_the_first_command():
+    years = []
+
+    class Timed(SqliteTally):
+        def begin(self):
+            years.append(self.now.year)
+            super().begin()
+
+    async with cluster_of(Timed, Controls(), 1) as cluster:
+        await add(cluster.client(), 1)
+
+    assert years[0] == 1970 < years[-1]
+
+
+async def test_refusal_keeps_its_kind_if_its_message_is_an_exception():
+    controls = Raising(lambda text: aegis.CommandFailed("Refused", ValueError(text)), "add")
+    async with cluster_of(Tally, controls, 1) as cluster:
+        with pytest.raises(aegis.CommandFailed, match="Refused: on purpose"):
+            await add(cluster.client(), 1)
