@@ -126,7 +126,8 @@ class Update:
         """Return whether readers get the same record from an object with `members` as from `data`."""
         schema, key = self._schema, self.key
         with suppress(InvalidValue, FieldError):
-            record, expected = schema.decode(key, msgspec.json.encode(members)), schema.decode(key, data)
+            # `data` is decoded before and after `members`, to notice a validator whose clock ticks meanwhile.
+            expected, record = schema.decode(key, data), schema.decode(key, msgspec.json.encode(members))
             if (encoded := schema.encode(key, expected)) == schema.encode(key, schema.decode(key, data)):
                 return schema.encode(key, record) == encoded
             RoundTrip(schema.kind).check(expected, record)  # the bytes differ each time, as with an encrypted field

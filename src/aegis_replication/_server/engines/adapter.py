@@ -66,10 +66,10 @@ class EngineAdapter:
             return 0, 0
         try:
             position, self._sessions = metadata.load(self._transactional)
-        except StorageError as error:
+        except metadata.NotStored as error:
             raise StorageError(
                 f"{self._directories.live} has no metadata: if files were lost, move that directory away, so that the "
-                f"node fetches the state from the leader; otherwise, {error}"
+                f"node fetches the state from its peers, or restore a backup; otherwise, {error}"
             ) from None
         return position.term, position.index
 

@@ -12,13 +12,17 @@ from aegis_replication.storage_engine import TransactionalEngine
 _POSITION: Final = b"position"  # the name of a session is longer
 
 
+class NotStored(StorageError):
+    """An engine hasn't returned the position that it was given."""
+
+
 def save(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:
     """Store the position and the changed sessions within the current transaction."""
     engine.save_metadata({**rows, _POSITION: msgspec.msgpack.encode((position.term, position.index))})
 
 
 def load(engine: TransactionalEngine) -> tuple[EntryId, dict[bytes, bytes]]:
-    """Return the stored position and sessions. Raises StorageError if there is no position."""
+    """Return the stored position and sessions. Raises NotStored if there is no position."""
     rows = dict(engine.load_metadata())
     if _POSITION not in rows:
         raise _not_stored(engine)
@@ -40,6 +44,6 @@ def replace(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -
     save_durably(engine, position, {**dict.fromkeys(dict(engine.load_metadata())), **rows})
 
 
-def _not_stored(engine: TransactionalEngine) -> StorageError:
+def _not_stored(engine: TransactionalEngine) -> NotStored:
     """Return the error for an engine that loses its metadata."""
-    return StorageError(f"`load_metadata` of the {engine.kind} engine must return what `save_metadata` was given")
+    return NotStored(f"`load_metadata` of the {engine.kind} engine must return what `save_metadata` was given")
