@@ -58,10 +58,18 @@ class EngineAdapter:
     def open(self) -> tuple[int, int]:
         """Open the kept state, or else an empty one, and return its position."""
         self._directories.clean()
-        if self._directories.live.exists():
-            self._open(self._directories.live)
-        else:
-            self._install(self._directories.new_temporary(), NOTHING, {})
+        try:
+            if self._directories.live.exists():
+                self._open(self._directories.live)
+            else:
+                self._install(self._directories.new_temporary(), NOTHING, {})
+            return self._load_metadata()
+        except BaseException:
+            self.close()  # the node closes only a machine whose `open` has returned
+            raise
+
+    def _load_metadata(self) -> tuple[int, int]:
+        """Keep the stored sessions for `sessions`, and return the stored position."""
         if self._transactional is None:
             return 0, 0
         try:

@@ -118,13 +118,14 @@ def test_a_generator_function_is_refused(method):
 
 
 async def test_start_names_the_directory_of_an_engine_that_has_lost_files(tmp_path):
-    async with cluster_of(SqliteTally, Controls(), 1, directory=tmp_path) as cluster:
+    async with cluster_of(SqliteTally, controls := Controls(), 1, directory=tmp_path) as cluster:
         await add(cluster.client(), 1)
         await cluster.stop("n1")
         next(tmp_path.rglob("tally.db")).unlink()
 
         with pytest.raises(aegis.StorageError, match="engine-state has no metadata: if files were lost, move"):
             await cluster.start("n1")
+        assert controls.calls["close"] == controls.calls["open"]
 
 
 async def test_begin_may_read_the_time_before_the_first_command():
