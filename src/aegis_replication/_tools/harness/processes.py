@@ -34,6 +34,7 @@ from aegis_replication.transport.kinds import TransportKind, check_kind, with_sc
 from aegis_replication.transport.tls import Tls
 
 _LOOPBACK = "127.0.0.1"
+_STARTUP_SECONDS = 120.0
 _RESERVED_PORTS_MAX = 100
 # Bound to the ports of `free_ports`, so that no other program gets them.
 _reserved_port_sockets: deque[socket.socket] = deque()
@@ -290,6 +291,10 @@ class LocalProcesses:
     def start_and_wait(self) -> None:
         """Start every node that doesn't run, and wait until each group has its leader."""
         self.start()
+        # On a busy machine, Python's imports alone can use up the time that is allowed for the election.
+        for _ in _poll_until_timeout(_STARTUP_SECONDS):
+            if self.leader() or all(self.status(name for name, node in self.nodes.items() if node.is_running).values()):
+                break
         self.wait_leader()
         if self.sharding:
             self.wait_at_rest()

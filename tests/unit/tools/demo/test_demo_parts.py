@@ -297,6 +297,40 @@ def no_pause(monkeypatch):
     monkeypatch.setattr(processes, "_poll_until_timeout", lambda timeout: iter(range(3)))
 
 
+class SlowNodes(StartedNodes):
+    """Fake nodes on a clock that only the polls advance. They answer after a minute, in the given role."""
+
+    def __init__(self, directory, monkeypatch, role):
+        super().__init__(directory)
+        self.now, self.role = 0, role
+        monkeypatch.setattr(processes, "_poll_until_timeout", self.poll)
+
+    def poll(self, timeout):
+        for _ in range(int(timeout)):
+            yield
+            self.now += 1
+
+    def status(self, asked=None, *, timeout=2.0):
+        return {"n1": {"groups": {"1": {"role": self.role}}} if self.now >= 60 else None}
+
+
+def test_start_and_wait_waits_for_processes_that_start_slowly(tmp_path, monkeypatch):
+    cluster = SlowNodes(tmp_path, monkeypatch, "leader")
+
+    cluster.start_and_wait()
+
+    assert cluster.now == 60
+
+
+def test_start_and_wait_allows_30_seconds_for_the_election_once_the_nodes_answer(tmp_path, monkeypatch):
+    cluster = SlowNodes(tmp_path, monkeypatch, "follower")
+
+    with pytest.raises(Unavailable, match="no leader within 30 s"):
+        cluster.start_and_wait()
+
+    assert cluster.now == 90
+
+
 def test_wait_answering_returns_once_node_follows_a_leader(no_pause, tmp_path):
     assert StartedNodes(tmp_path, None, following(None), following("n2")).wait_answering("n1") == "n2"
     assert StartedNodes(tmp_path, None, following(None), running=["n1"]).wait_answering("n1") is None
