@@ -1,8 +1,12 @@
-"""Works around two faults of Wine 8. `make install-windows` installs this file as `sitecustomize`."""
+"""Works around faults of Wine 8. `make install-windows` installs this file as `sitecustomize`."""
 
 import _winapi
+import functools
+import os
 import socket
+import sys
 import threading
+from importlib import _bootstrap_external
 
 # Wine aborts the process in CopyFile2. Without that function, shutil copies as it does in Python 3.11.
 del _winapi.CopyFile2
@@ -22,3 +26,16 @@ def send(self: socket.socket, data: bytes, flags: int = 0, /) -> int:
 
 
 socket.socket.send = send
+
+_cached_stat = functools.cache(os.stat)
+
+
+def stat_for_import(path: str) -> os.stat_result:
+    """Return the status of a path, from a cache if it belongs to the installation, which no test changes.
+
+    Each import calls `stat` three times. Under Wine, that takes almost half of the time in which a node starts.
+    """
+    return _cached_stat(path) if path.startswith(sys.base_prefix) else os.stat(path)
+
+
+_bootstrap_external._path_stat = stat_for_import

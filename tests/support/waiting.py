@@ -1,12 +1,13 @@
 """Wait for conditions in a cluster of real processes. The deadlines only detect hangs."""
 
+import sys
 import time
 from collections.abc import Callable
 from typing import Any
 
 from aegis_replication._tools.harness.processes import LocalProcesses
 
-HUNG_SECONDS = 60.0
+HUNG_SECONDS = 120.0 if sys.platform == "win32" else 60.0  # a process starts several times slower under Wine
 
 
 def until(what: str, look: Callable[[], Any]) -> Any:

@@ -18,10 +18,9 @@ from aegis_replication.cli.main import _COMMANDS, main
 from aegis_replication.cli.output import shell_quote
 from aegis_replication.errors import ConfigError
 from tests.support.consoles import CTRL_BREAK, CTRL_C, Console
-from tests.support.waiting import until
+from tests.support.waiting import HUNG_SECONDS, until
 
 AEGIS = [sys.executable, "-m", "aegis_replication"]
-HUNG_SECONDS = 120
 EVERY_BYTE = bytes(range(256)) + b"\r\n\n\x1a"
 
 
@@ -34,7 +33,7 @@ class Command(Console):
 
     def wait_for(self, text: str) -> None:
         until(text, lambda: text in self.output or self.process.poll() is not None)
-        assert text in self.output
+        assert text in self.output, self.output
 
     def stop_with(self, event: int) -> int:
         self.press(event)
