@@ -124,3 +124,22 @@ def test_idle_worker_stops_at_a_signal_that_interrupts_no_wait(directory, snippe
         worker.send_signal(signal.SIGTERM)
 
         assert worker.wait(HUNG_SECONDS) == 0
+
+
+SOCKET_WAIT = """
+import socket, sys
+from aegis_replication._base.system.waiting import READABLE, wait_for_socket
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+pair = socket.socketpair()
+os.write(1, b"working\\n")
+wait_for_socket(pair[0], READABLE, 3600)
+"""
+
+
+@pytest.mark.long
+def test_wait_for_a_reply_ends_at_a_signal_that_does_not_interrupt_it(tmp_path):
+    with start(tmp_path / "data", UNWOKEN + SOCKET_WAIT) as caller:
+        until("the caller waits", lambda: "sleeping" in Path(f"/proc/{caller.pid}/status").read_text())
+        caller.send_signal(signal.SIGTERM)
+
+        assert caller.wait(HUNG_SECONDS) == 0
