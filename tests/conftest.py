@@ -1,6 +1,7 @@
 """Fixtures and hooks for all tests, and the scheduling of tests across pytest-xdist workers."""
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Generator, Iterator
@@ -15,7 +16,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication._server import assembly
 from aegis_replication.storage.directory import DirectoryStorage
-from tests.support import disk_extra, steady_time, variants, windows
+from tests.support import disk_extra, steady_time, variants, virtual_time, windows
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
 settings.register_profile(
@@ -184,6 +185,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """On Windows, leave out the files that tests/support/windows.py lists. Elsewhere, leave out tests/windows."""
     left_out = windows.LEFT_OUT if sys.platform == "win32" else ["tests/windows"]
     return any(collection_path == config.rootpath / each for each in left_out) or None
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seed the runs in virtual time from the test's name and TEST_SEED, which a failure's report shows."""
+    seed = os.environ.get("TEST_SEED", "0")
+    virtual_time.ENTROPY.seed(f"{seed} {item.name}")
+    item.add_report_section("setup", "seed", f"TEST_SEED={seed}")
 
 
 def pytest_sessionstart() -> None:

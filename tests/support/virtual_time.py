@@ -1,8 +1,11 @@
 """An event loop whose clock jumps to the next timer, so that tests see seconds pass without waiting."""
 
 import asyncio
+import os
+import random
 import selectors
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -11,6 +14,9 @@ from unittest.mock import patch
 from aegis_replication._client.transactions import tickets
 
 T = TypeVar("T")
+
+# Seeded for each test by tests/conftest.py, and not for each `run`, in which a restarted client would repeat its ids.
+ENTROPY = random.Random(0)
 
 
 class _Selector(selectors.SelectSelector):
@@ -40,9 +46,25 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.now
 
 
+@contextmanager
+def _seeded_entropy() -> Iterator[None]:
+    """Let `Random()`, `secrets` and `os.urandom` draw from ENTROPY, so that timeouts and ids repeat in each run."""
+    seed = random.Random.seed
+
+    def seed_by_default(self: random.Random, a: Any = None, version: int = 2) -> None:
+        seed(self, ENTROPY.getrandbits(128) if a is None else a, version)
+
+    with (
+        patch.object(random.Random, "seed", seed_by_default),
+        patch.object(random, "_urandom", ENTROPY.randbytes),
+        patch.object(os, "urandom", ENTROPY.randbytes),
+    ):
+        yield
+
+
 def run(main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to its end in virtual time."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with _seeded_entropy(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
         # In virtual time, reservations often have equal ages. Their random owner ids would then decide the order.
         owners = count(1)
         with patch.object(tickets, "secrets", SimpleNamespace(randbits=lambda _: next(owners))):
