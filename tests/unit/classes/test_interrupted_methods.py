@@ -107,6 +107,8 @@ def test_exception_at_any_line_of_a_logged_call_reaches_the_program_and_is_never
     async def main():
         reported = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        machine.apply(entry)  # the first call inspects types, in 18,000 lines that no later call runs
+        machine.restore(initial)
         uninterrupted = counter.call(machine.apply, entry)
         for line in range(1, counter.lines + 1):
             machine.inner.runner._journal.end()
