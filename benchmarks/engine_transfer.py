@@ -111,7 +111,8 @@ class Transactional(Plain, TransactionalEngine):
 
     def flush(self) -> None:
         """Make the database durable."""
-        self.db.execute("pragma wal_checkpoint(full)")
+        # One synchronous write flushes all earlier ones.
+        self.db.executescript("pragma synchronous = full; pragma user_version = 1; pragma synchronous = normal")
 
 
 class Trial:
