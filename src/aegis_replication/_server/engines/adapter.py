@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final, cast
@@ -65,7 +66,8 @@ class EngineAdapter:
                 self._install(self._directories.new_temporary(), NOTHING, {})
             return self._load_metadata()
         except BaseException:
-            self.close()  # the node closes only a machine whose `open` has returned
+            with suppress(Exception):  # the first error says what to repair
+                self.close()  # the node closes only a machine whose `open` has returned
             raise
 
     def _load_metadata(self) -> tuple[int, int]:

@@ -128,6 +128,20 @@ async def test_start_names_the_directory_of_an_engine_that_has_lost_files(tmp_pa
         assert controls.calls["close"] == controls.calls["open"]
 
 
+async def test_start_reports_lost_files_although_close_fails(tmp_path, monkeypatch):
+    def close_and_fail(engine, close=SqliteTally.close):
+        close(engine)
+        raise RuntimeError("not closed")
+
+    async with cluster_of(SqliteTally, Controls(), 1, directory=tmp_path) as cluster:
+        await cluster.stop("n1")
+        next(tmp_path.rglob("tally.db")).unlink()
+        monkeypatch.setattr(SqliteTally, "close", close_and_fail)
+
+        with pytest.raises(aegis.StorageError, match="has no metadata"):
+            await cluster.start("n1")
+
+
 async def test_begin_may_read_the_time_before_the_first_command():
     years = []
 
