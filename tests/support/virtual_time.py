@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 import selectors
+import tempfile
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -17,6 +18,8 @@ T = TypeVar("T")
 
 # Seeded for each test by tests/conftest.py, and not for each `run`, in which a restarted client would repeat its ids.
 ENTROPY = random.Random(0)
+# tempfile creates its generator at its first use. Within `run`, that would shift the draws of whichever test is first.
+tempfile.TemporaryDirectory().cleanup()
 
 
 class _Selector(selectors.SelectSelector):
@@ -63,7 +66,7 @@ def _seeded_entropy() -> Iterator[None]:
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run `main` to its end in virtual time."""
+    """Run `main` to its end in virtual time. It patches the whole process, so don't fork or run two at once."""
     with _seeded_entropy(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
         # In virtual time, reservations often have equal ages. Their random owner ids would then decide the order.
         owners = count(1)
