@@ -8,6 +8,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 TREE = Path(__file__).parent
 PLAN = json.loads((TREE / "plan.json").read_text(encoding="utf-8"))
 SELECTED = [TREE / path for path in PLAN["selected"]]
@@ -20,6 +22,13 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     Naming the others as arguments would also collect those that need other programs, which `make test` leaves out.
     """
     return (collection_path.is_file() and not any(map(collection_path.is_relative_to, SELECTED))) or None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the errors of the failures that have no excuse. pytest's own summary would bury them among the others."""
+    for report in (*terminalreporter.getreports("failed"), *terminalreporter.getreports("error")):
+        if {report.nodeid, report.nodeid.partition("[")[0]}.isdisjoint(PLAN["excused"]):
+            terminalreporter.write_line(f"FAILED {report.nodeid}\n{report.longreprtext}")
 
 
 class MovedModules(MetaPathFinder, Loader):

@@ -2,7 +2,7 @@
 
 A change that breaks programs passes `make test` if it also changes their tests. So this tool runs the released version
 of each test file that has since been changed, moved or deleted; `make test` runs the others. Arguments name other files
-or folders of the release instead, and show their errors. Each failure needs a line in tests/released/excused.txt.
+or folders of the release instead. Each failure needs a line in tests/released/excused.txt.
 """
 
 import json
@@ -28,8 +28,7 @@ def main(named: list[str]) -> int:
     selected = [path.rstrip("/") for path in named] or changed_tests(changes)
     print(f"Running {len(selected)} test files or folders of {version} ({commit}) against today's source", flush=True)
     unpack(commit)
-    # In a whole run, the errors of the excused tests would bury the verdict.
-    failed = run_tests(selected, moved_modules(changes), shows_errors=bool(named))
+    failed = run_tests(selected, moved_modules(changes), excused)
     if named:
         excused = {test for test in excused if test.startswith(tuple(selected))}
     problems = judge(failed, excused)
@@ -76,15 +75,15 @@ def unpack(commit: str) -> None:
     (TREE / "src").symlink_to(ROOT / "src")
 
 
-def run_tests(selected: list[str], moved: dict[str, str], *, shows_errors: bool) -> set[str]:
+def run_tests(selected: list[str], moved: dict[str, str], excused: set[str]) -> set[str]:
     """Run the selected quick tests in `TREE`. Return the ids of failed tests, and of files that can't be imported."""
     if missing := [path for path in selected if not (TREE / path).exists()]:
         sys.exit(f"The release has no {missing[0]}: name one of its test files or folders")
     shutil.copy(Path(__file__).with_name("released_plugin.py"), TREE)
-    (TREE / "plan.json").write_text(json.dumps({"selected": selected, "moved": moved}), encoding="utf-8")
-    command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-m", "not long", "-q", "--tb=no"]
+    plan = {"selected": selected, "moved": moved, "excused": sorted(excused)}
+    (TREE / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
+    command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-m", "not long", "-q", "--tb=no", "-rN"]
     command += ["--continue-on-collection-errors", "-n", "4", "--dist", "loadgroup"]
-    command += ["-rfE" if shows_errors else "-rN"]
     status = subprocess.run(command, cwd=TREE, check=False).returncode
     if status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         return set()
