@@ -48,7 +48,8 @@ if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
 gc.set_threshold(50_000, 10, 10)
 
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
-FIRST = tuple(f"tests/{each}/" for each in ("windows", "process", "application", "aging", "simulation", "properties"))
+_SLOW = ("windows", "process", "application", "aging", "simulation", "properties", "index_versions", "class_versions")
+FIRST = tuple(f"tests/{each}/" for each in _SLOW)
 
 # These tests need other programs, and run only when their path is named.
 collect_ignore = ["browser", "deploy", "duckdb_example", "frameworks", "interop", "machines", "manual", "windows_host"]
@@ -158,13 +159,14 @@ def pytest_sort_files(config: pytest.Config, items: list[pytest.Item]) -> None:
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
     """Apply `variants.quick` while all variants of a test are together, before any is deselected.
 
-    The further variants in the folders of FIRST also get the mark `extended`.
+    The further variants in the folders of FIRST also get the mark `extended`. Each test keeps a variant without it.
     """
     made = yield
     if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
         variants.mark_others_long(made)
-        for test in made:
-            if test.nodeid.startswith(FIRST) and test.get_closest_marker("variant"):
+        further = [test for test in made if test.get_closest_marker("variant")]
+        if made[0].nodeid.startswith(FIRST):
+            for test in further[1:] if further == made else further:
                 test.add_marker(pytest.mark.extended)
     return made
 
