@@ -26,7 +26,7 @@ SEED = 20261124
 HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
 RELEASE = "6b86c63"  # the last one without watches and leases
-PREVIOUS_COMMIT, PREVIOUS_VERSION, PREVIOUS_FORMAT = "e7efbc8d", "0.4.0", 11
+EARLIER = {"0.4.0": ("e7efbc8d", 11), "0.5.0": ("bb1a3a88", 12)}  # the commit and the entry format of each
 
 
 async def until(what: str, is_true) -> None:
@@ -185,8 +185,12 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.long
 @pytest.mark.tcp_only
 @pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 2), ("accounts", None)])
-async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(kind, shards, tmp_path, monkeypatch):
-    source, examples = unpack_release(PREVIOUS_COMMIT, tmp_path), tmp_path / "examples"
+@pytest.mark.parametrize("version", EARLIER)
+async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
+    version, kind, shards, tmp_path, monkeypatch
+):
+    commit, old_format = EARLIER[version]
+    source, examples = unpack_release(commit, tmp_path), tmp_path / "examples"
     monkeypatch.chdir(examples)  # upgraded nodes also run the released machine
     with LocalProcesses(
         tmp_path / "cluster",
@@ -197,13 +201,13 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(k
         cluster.start_and_wait()
         cluster.wait_caught_up()
         with (
-            counting(cluster.url, kind, PREVIOUS_VERSION, source, examples) as wait_for_old_client,
+            counting(cluster.url, kind, version, source, examples) as wait_for_old_client,
             counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
         ):
             for name in sorted(cluster.nodes):
                 wait_for_old_client()
                 wait_for_new_client()
-                await until("all write the old format", lambda: replica_formats(cluster) == {PREVIOUS_FORMAT})
+                await until("all write the old format", lambda: replica_formats(cluster) == {old_format})
                 upgrade(cluster, name, "PYTHONPATH")
             await until("all write the new format", lambda: replica_formats(cluster) == {FORMAT_HIGHEST})
             wait_for_old_client()
