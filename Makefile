@@ -63,7 +63,7 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-networks check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
 test test-long test-released test-newest: export PYTHONHASHSEED ?= 0
@@ -129,10 +129,10 @@ docs: install ## run every Python block of README.md and docs/
 	$(BIN)/pytest tests/conventions/test_documents.py
 
 test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
-	$(BIN)/pytest tests/manual -n 2 --dist worksteal
+	$(BIN)/pytest tests/external/manual -n 2 --dist worksteal
 
 test-frameworks: install-frameworks ## the backends of contrib under the tests of limits and Django, and under gunicorn; tasks need Python 3.12
-	$(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/frameworks,$(TESTS)) -n $(WORKERS) --dist worksteal
+	$(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/external/frameworks,$(TESTS)) -n $(WORKERS) --dist worksteal
 
 # With a version, as in test-frameworks-on-3.14, the target can share one `make --jobs` with those of another Python.
 test-frameworks-on-%:
@@ -140,36 +140,36 @@ test-frameworks-on-%:
 
 ##@ Tests with other programs
 
-test-windows: install-windows ## the quick tests and those of tests/windows, with Python for Windows under Wine
+test-windows: install-windows ## the quick tests and those of tests/external/windows, with Python for Windows under Wine
 	$(WINDOWS_PYTHON) -m pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
-	$(BIN)/pytest tests/windows_host
+	$(BIN)/pytest tests/external/windows_host
 
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
-	$(BIN)/pytest tests/postgres -n 2
+	$(BIN)/pytest tests/external/postgres -n 2
 
 test-duckdb: demo-duckdb ## the example on DuckDB: its demonstration, its determinism and what it refuses
-	$(BIN)/pytest tests/duckdb_example
+	$(BIN)/pytest tests/external/duckdb_example
 
 test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
-	$(BIN)/pytest tests/browser
+	$(BIN)/pytest tests/external/browser
 
 test-deploy: install $(ACCEPTANCE_INSTALLED) ## the commands of deploy/ as local processes, through restarts and a scale-up
-	$(BIN)/pytest tests/deploy -n 2
+	$(BIN)/pytest tests/external/deploy -n 2
 
 check-deploy: install ## each file of deploy/ with its own tool; installs the tools into build/
-	bash tests/interop/install.sh $(BIN)/python deploy
-	$(BIN)/pytest -v tests/interop/test_deploy_files.py
+	bash tests/external/interop/install.sh $(BIN)/python deploy
+	$(BIN)/pytest -v tests/external/interop/test_deploy_files.py
 
-test-machines: install $(ACCEPTANCE_INSTALLED) ## tests in network namespaces, such as deploy/ under Kubernetes' controllers; needs root
-	bash tests/machines/install.sh
-	$(BIN)/pytest -v --basetemp build/machines/tmp $(if $(filter tests,$(TESTS)),tests/machines,$(TESTS))
+test-networks: install $(ACCEPTANCE_INSTALLED) ## tests in network namespaces, such as deploy/ under Kubernetes' controllers; needs root
+	bash tests/external/networks/install.sh
+	$(BIN)/pytest -v --basetemp build/networks/tmp $(if $(filter tests,$(TESTS)),tests/external/networks,$(TESTS))
 
 test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
-	$(BIN)/pytest tests/interop/test_etcdctl.py
+	$(BIN)/pytest tests/external/interop/test_etcdctl.py
 
 test-interop: install ## the etcd gateway against etcd, and with etcdctl, jetcd, etcd-client-py, Node, Patroni and kube-apiserver
-	bash tests/interop/install.sh $(BIN)/python
-	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/interop,$(TESTS))
+	bash tests/external/interop/install.sh $(BIN)/python
+	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/external/interop,$(TESTS))
 
 ##@ Search for faults
 
@@ -209,7 +209,7 @@ bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, besid
 	$(BIN)/python benchmarks/versus_python.py
 
 bench-gateway: install ## the etcd gateway's calls and watches beside etcd's; needs h2load
-	bash tests/interop/install.sh $(BIN)/python etcd
+	bash tests/external/interop/install.sh $(BIN)/python etcd
 	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_gateway.py
 	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_watches.py
 
@@ -323,12 +323,12 @@ $(FRAMEWORKS_INSTALLED): requirements/frameworks.txt | $(INSTALLED)
 	@touch $@
 
 # Only the source distributions have the tests. With `--no-binary :all:`, pip would also build their build tools.
-$(UPSTREAM_UNPACKED): requirements/dev.txt tests/frameworks/upstream/unpack.py | $(INSTALLED)
+$(UPSTREAM_UNPACKED): requirements/dev.txt tests/external/frameworks/upstream/unpack.py | $(INSTALLED)
 	mkdir -p $(@D)
 	awk '/^[a-z]/ {wanted = /^(django|limits)==/} wanted' requirements/dev.txt >$(@D)/requirements.txt
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps \
 		--no-binary django --no-binary limits --dest $(@D) -r $(@D)/requirements.txt
-	$(BIN)/python tests/frameworks/upstream/unpack.py $(@D)
+	$(BIN)/python tests/external/frameworks/upstream/unpack.py $(@D)
 	@touch $@
 
 $(LOCK_VENV)/bin/uv: | $(BIN)/python

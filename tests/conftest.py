@@ -48,11 +48,8 @@ if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
 gc.set_threshold(50_000, 10, 10)
 
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
-_SLOW = ("windows", "process", "application", "aging", "simulation", "properties", "index_versions", "class_versions")
-FIRST = tuple(f"tests/{each}/" for each in _SLOW)
-
-# These tests need other programs, and run only when their path is named.
-collect_ignore = ["browser", "deploy", "duckdb_example", "frameworks", "interop", "machines", "manual", "windows_host"]
+_SLOW = ("process", "application", "aging", "simulation", "properties", "index_versions", "class_versions")
+FIRST = tuple(f"tests/{each}/" for each in ("external/windows", *_SLOW))
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
@@ -103,7 +100,7 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid: str) -> str:
         """Return the name of a test's group."""
         file = nodeid.partition("::")[0]
-        if file.startswith(("tests/process/", "tests/windows/")):
+        if file.startswith(("tests/process/", "tests/external/windows/")):
             return f"tests/process/{self._files.setdefault(file, len(self._files)) % 2}"
         return file
 
@@ -184,9 +181,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """On Windows, leave out the files that tests/support/windows.py lists. Elsewhere, leave out tests/windows."""
-    left_out = windows.LEFT_OUT if sys.platform == "win32" else ["tests/windows"]
-    return any(collection_path == config.rootpath / each for each in left_out) or None
+    """Leave out the folders of tests/external, and on Windows what tests/support/windows.py lists.
+
+    pytest doesn't ask about a path that is named. Windows has what the tests of tests/external/windows need.
+    """
+    path, is_windows = collection_path.relative_to(config.rootpath), sys.platform == "win32"
+    if path.parent == Path("tests/external"):
+        return not (is_windows and path.name == "windows") or None
+    return (is_windows and path.as_posix() in windows.LEFT_OUT) or None
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import collect_ignore
-
 ROOT = Path(__file__).parents[2]
 ADVICE = ("Leave them off", "give its replacement a new name")  # bold, but no promises
 LAST_SECTION = "\n## Not guaranteed\n"
@@ -49,14 +47,13 @@ def test_every_marker_names_exactly_one_promise(markers):
     assert [(test, start) for test, start in markers if sum(each.startswith(start) for each in known) != 1] == []
 
 
-def test_make_test_runs_every_marked_test(markers, pytestconfig):
+def test_make_test_runs_every_marked_test(markers):
     """Only pytest knows whether any variant is left, so it collects the marked files, and no others."""
     tests = {test for test, _ in markers}
     files = sorted({test.partition("::")[0] for test in tests})
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "promise and not long", *files]
-    left_out = [*pytestconfig.getoption("ignore"), *(f"tests/{folder}" for folder in collect_ignore)]
 
     listing = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
     assert tests - {line.partition("[")[0] for line in listing.splitlines()} == set(), listing
-    assert [file for file in files if any(Path(file).is_relative_to(folder) for folder in left_out)] == []
+    assert [file for file in files if Path(file).is_relative_to("tests/external")] == []

@@ -1,4 +1,4 @@
-"""Helpers of tests/postgres, which need the drivers of the dependency group `postgres`."""
+"""Helpers of tests/external/postgres, which need the drivers of the dependency group `postgres`."""
 
 from collections.abc import Callable
 from functools import partial

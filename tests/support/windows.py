@@ -15,7 +15,7 @@ LEFT_OUT = {
     "tests/fuzz": _PURE,
     "tests/index_versions": _PURE,
     "tests/paper": _PURE,
-    "tests/process": "drives processes with POSIX's signals; tests/windows has the tests of real processes",
+    "tests/process": "drives processes with POSIX's signals; tests/external/windows has the tests of real processes",
     "tests/properties": _PURE,
     "tests/released": _PURE,
     "tests/scenarios": _PURE,

@@ -14,7 +14,7 @@ from aegis_replication._gateway.statuses import EtcdError
 from tests.support import variants
 
 NEWER_THAN_THE_CLIENT = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
-# tests/interop checks these messages against etcd.
+# tests/external/interop checks these messages against etcd.
 UNKNOWN_TO_THE_CLIENT = (
     "Downgrade",
     "AuthStatus",

@@ -1,4 +1,4 @@
-"""Tests of DbApiResource with fake drivers. tests/postgres has the tests with real ones."""
+"""Tests of DbApiResource with fake drivers. tests/external/postgres has the tests with real ones."""
 
 import asyncio
 import re

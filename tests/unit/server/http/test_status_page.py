@@ -1,4 +1,4 @@
-"""The server's side of the status page. tests/browser runs the page itself."""
+"""The server's side of the status page. tests/external/browser runs the page itself."""
 
 import asyncio
 import json
