@@ -7,6 +7,8 @@ from contextlib import suppress
 from random import Random
 from zlib import crc32
 
+from msgspec import msgpack
+
 from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._core.protocol.wire import COMMAND, REQUEST_START, Hello
 from aegis_replication.errors import Unavailable
@@ -36,7 +38,7 @@ class Network(MemoryNetwork):
     def carry(self, source: str, target: str, packet: bytes, arrive: Callable[[], object]) -> None:
         """Call `arrive` after the link's latency, and after the earlier packets of that link have arrived."""
         loop, link = asyncio.get_running_loop(), (source, target)
-        self.checksum = crc32(f"{loop.time()} {link} {len(packet)}".encode(), self.checksum)
+        self.checksum = crc32(msgpack.encode((loop.time(), link, len(packet))), self.checksum)
         latency = max(self.slow.get(source, LATENCY_SECONDS), self.slow.get(target, LATENCY_SECONDS))
         due = max(loop.time(), self.silent_until.get(link, 0.0)) + latency * self._random.uniform(0.5, 1.5)
         queue = self._in_flight.setdefault(link, deque())

@@ -9,9 +9,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 NOT_WALKED = {".git", ".venv", "build", "dist", "site"}  # at the top level
 
-# Written so that no pattern matches its own text.
+# Written so that no pattern matches its own text. A pattern that begins with a literal is searched much faster.
 PATTERNS = {
-    "a path in somebody's home": re.compile(r"/(?:home|Users)/[A-Za-z]|(?<![\w.])/(?:root|work)/[\w.]|[A-Z]:\\Users\\"),
+    "a path in somebody's home": re.compile(
+        r"/(?:home|Users)/[A-Za-z]|/(?<![\w.]/)(?:root|work)/[\w.]|:(?<=[A-Z]:)\\Users\\"
+    ),
     "an option that names a package index": re.compile(r"-(?:-index-url|-extra-index-url|-find-links|-trusted-host)\b"),
     "a package registry's host": re.compile(
         r"\b(?:pypi|pythonhosted|crates|npmjs|maven|golang)\.(?:org|io|com)\b|\bproxy\.go[a-z]+\.org\b"

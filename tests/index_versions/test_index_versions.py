@@ -1,5 +1,7 @@
 """Three versions of an application, with different indexes, get SQLite's results through deploys and rollbacks."""
 
+from functools import cache
+
 import pytest
 
 from tests.index_versions.mutants import MUTANTS, patch_for
@@ -14,10 +16,12 @@ SITUATIONS = [
     "contests that began at a seal with marks",
 ]
 
+played = cache(run_seed)
+
 
 @pytest.mark.parametrize("seed", [0, *long(*range(1, 24))])
 def test_versions_side_by_side_match_sqlite(seed: int) -> None:
-    outcome = run_seed(seed)
+    outcome = played(seed)
 
     assert not outcome.problems, outcome.report()
     assert all(outcome.counts[name] for name in SITUATIONS), outcome.counts
@@ -42,4 +46,4 @@ def test_instances_of_one_version_match_sqlite(seed: int) -> None:
 
 @pytest.mark.long
 def test_seed_determines_the_run() -> None:
-    assert run_seed(1) == run_seed(1)
+    assert played(0) == run_seed(0)

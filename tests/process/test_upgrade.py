@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
@@ -125,20 +125,27 @@ async def test_rolling_upgrade_under_load_succeeds_and_prevents_downgrade(cluste
     assert compare_replicas({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
-def unpack_release(commit: str, tmp_path: Path) -> Path:
-    """Unpack the source and the examples of a commit, and return the source's directory."""
-    archive = tmp_path / "release.tar"
-    command = ["git", "-C", Path(__file__).parents[2], "archive", "-o", archive, commit, "src", "examples"]
-    if subprocess.run(command, check=False, capture_output=True).returncode:
-        pytest.skip(f"this copy of the repository lacks the commit {commit}")
-    subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
-    return tmp_path / "src"
+@pytest.fixture(scope="module")
+def unpack_release(tmp_path_factory) -> Callable[[str], Path]:
+    """A function that returns a directory with the source and the examples of a commit."""
+
+    @cache
+    def unpack(commit: str) -> Path:
+        folder = tmp_path_factory.mktemp(commit)
+        archive = folder / "release.tar"
+        command = ["git", "-C", Path(__file__).parents[2], "archive", "-o", archive, commit, "src", "examples"]
+        if subprocess.run(command, check=False, capture_output=True).returncode:
+            pytest.skip(f"this copy of the repository lacks the commit {commit}")
+        subprocess.run(["tar", "-xf", archive, "-C", folder], check=True)
+        return folder
+
+    return unpack
 
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(tmp_path, loaded):
-    released_source = unpack_release(RELEASE, tmp_path)
+async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(tmp_path, loaded, unpack_release):
+    released_source = unpack_release(RELEASE) / "src"
     with LocalProcesses(tmp_path / "cluster", environment={"PYTHONPATH": str(released_source)}) as cluster:
         await asyncio.to_thread(start_all, cluster)
 
@@ -187,10 +194,10 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 2), ("accounts", None)])
 @pytest.mark.parametrize("version", EARLIER)
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
-    version, kind, shards, tmp_path, monkeypatch
+    version, kind, shards, tmp_path, monkeypatch, unpack_release
 ):
     commit, old_format = EARLIER[version]
-    source, examples = unpack_release(commit, tmp_path), tmp_path / "examples"
+    source, examples = unpack_release(commit) / "src", unpack_release(commit) / "examples"
     monkeypatch.chdir(examples)  # upgraded nodes also run the released machine
     with LocalProcesses(
         tmp_path / "cluster",

@@ -16,12 +16,14 @@ from tests.support.virtual_time import run
 
 SHARDS: dict[str, Any] = {"none": None, "hash": 3, "range": aegis.Sharding(strategy="range", replication_factor=1)}
 KEY_TYPES = [*KEYS]
+# A history waits for minutes, in which a sole node's heartbeats would only cost time.
+CALM: dict[str, Any] = {"heartbeat_interval": 500, "election_timeout": (1500, 3000)}
 
 
 async def compare(shards: str, seeds: range, steps: int, **options: Any) -> Counter[str]:
     """Run a history for each seed on one new node, and return the situations that occurred."""
     seen = Counter[str]()
-    async with aegis.LocalCluster(1, shards=SHARDS[shards], seed=seeds[0], **options) as cluster:
+    async with aegis.LocalCluster(1, shards=SHARDS[shards], seed=seeds[0], **CALM, **options) as cluster:
         db = cluster.client()
         db._random.seed(seeds[0])
         for seed in seeds:

@@ -28,6 +28,9 @@ class _Selector(selectors.SelectSelector):
         self.loop: VirtualLoop
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        # The loop's own socket only wakes it, so a busy loop without other sockets needs no system call.
+        if timeout == 0 and len(self._readers) == 1 and not self._writers:
+            return []
         ready = super().select(0)
         if not ready and timeout is None:
             raise AssertionError("everybody waits, and no timer is set: this would hang for ever")

@@ -162,7 +162,8 @@ def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
 
     assert result == Failure(FAILED, ["KeyError", "'after all that'"])
     assert {name: node.user.__dict__[name] for name in Store._aegis_attributes} == before
-    assert {name: node.restarted().user.__dict__[name] for name in Store._aegis_attributes} == before
+    again = node.restarted()
+    assert {name: again.user.__dict__[name] for name in Store._aegis_attributes} == before
     assert node(Store.add, "a", 1) == 8
 
 

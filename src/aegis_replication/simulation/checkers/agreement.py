@@ -23,6 +23,10 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import NOTHING, Entry, EntryId, LogWrite
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 
+# Built once, because that takes longer than the check of a message.
+_VOTING = RequestVote | VoteReply
+_WITHOUT_CURRENT_TERM = RepairMessage | ComparisonMessage | Blocked | SnapshotPending | StateApplied
+
 
 class ObservedState:
     """The last observed term and indexes of one process. They are reset when the node restarts."""
@@ -69,12 +73,10 @@ class AgreementChecker:
 
     def on_sent(self, node: NodeId, target: NodeId, message: Message) -> None:
         """Check that a node votes once per term and its term never decreases, even across restarts (§5.1, §5.2)."""
-        pre = isinstance(message, RequestVote | VoteReply) and message.pre
+        pre = isinstance(message, _VOTING) and message.pre
         if isinstance(message, EntryFound):
             self.on_entry_found(node, message.entry)
-        elif not pre and not isinstance(
-            message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending | StateApplied
-        ):
+        elif not pre and not isinstance(message, _WITHOUT_CURRENT_TERM):
             spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:
                 raise self._broken(

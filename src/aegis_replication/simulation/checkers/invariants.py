@@ -32,6 +32,9 @@ from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
+_OUTSIDE_RAFT = Gossip | NodeMessage | RoomReport
+"""The messages that no checker of a group reads."""
+
 _DATA_LOSING_FAULTS = ("older_copy", "rot_tail", "disk_wiped")
 """The faults after which a node may lack entries that it has acknowledged."""
 
@@ -108,16 +111,17 @@ class InvariantChecker:
         """Check effects that are about to be carried out."""
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, Gossip | NodeMessage | RoomReport):
+            if isinstance(message, _OUTSIDE_RAFT):
                 continue
+            replica = host.replica(group)
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)
-            self.members[group].on_sent(node, target, message, host.replica(group))
+            self.members[group].on_sent(node, target, message, replica)
             if isinstance(message, StateDigest):
                 host.disk.faults["states_compared"] += bool(message.digest)
             elif isinstance(message, StateApplied):
-                check_offer(host.replica(group), message)
-            check_chunk_window(node, target, message, host.replica(group), host.settings.limits.chunk_bytes)
+                check_offer(replica, message)
+            check_chunk_window(node, target, message, replica, host.settings.limits.chunk_bytes)
         for write in effects.writes:
             if node in self.foreign and (write.entries or write.snapshot is not None):
                 raise InvariantBroken("clusters never mix", f"{node} has data of another cluster, and takes {write}")

@@ -30,6 +30,9 @@ class TransferChecker:
     def between_turns(self) -> None:
         """Check the transfers once the effects of a turn were carried out."""
         replicas, before = self._host.engine.replicas, self._running
+        is_idle = not (before or self._failed or self._work.frozen or self._work.files)
+        if is_idle and not [each for each in replicas.values() if each.sending.transfers]:
+            return  # as after nearly every turn
         for key, seen in before.items():
             if key[0] in replicas and key not in self._failed and not self._host.disk.is_damaged:
                 self._check_log(replicas[key[0]], key[1], *seen)

@@ -1,6 +1,7 @@
 """The adaptive policy over many rounds, on a seeded model of the nodes: it converges, and then stays at rest."""
 
 from collections import Counter
+from functools import cache
 from random import Random
 
 import pytest
@@ -36,6 +37,7 @@ def amount(parts, low, high):
     return sum(whole * max(min(high, end) - max(low, start), 0) / (end - start) for start, end, whole in parts)
 
 
+@cache
 def middle(parts, low, high):
     start, half = low, amount(parts, low, high) / 2
     for _ in range(30):
@@ -70,9 +72,9 @@ class Model:
             history = int(amount(self.history, low, high))
             told = replace(told, history_bytes=history, has_long_history=history > 64 * MIB)
             if load > catalog.sharding.busy_requests:
-                told = replace(told, busy_token=middle(self.load, low, high))
+                told = replace(told, busy_token=middle(tuple(self.load), low, high))
             if placement.split:
-                at = placement.split.at or middle(self.data, low, high)
+                at = placement.split.at or middle(tuple(self.data), low, high)
                 told = replace(told, generation=generation + 1, split_at=at)
             donor = 0 if placement.merge else catalog.merge_partner(shard)
             if donor and set(catalog.placements[donor].holders) == set(placement.holders):
