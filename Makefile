@@ -33,7 +33,9 @@ UPSTREAM_UNPACKED := build/upstream/$(notdir $(VENV)).unpacked
 
 # Each lock is complete, so pip needn't resolve it. If it does, older versions such as 23.2 take a dependency with an
 # extra, like anyio[trio], for another package than the pinned anyio, and refuse it as unpinned.
-INSTALL_LOCKED := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps
+INSTALL_LOCKED = $(INSTALLER) --quiet --disable-pip-version-check --require-hashes --no-deps
+# .ci/run fills several environments, and sets USE_UV because pip needs half a minute for each.
+INSTALLER = $(if $(USE_UV),$(LOCK_VENV)/bin/uv pip install --python $(BIN)/python,$(BIN)/python -m pip install)
 
 # Pinned here because it writes the pins of everything else.
 LOCK_TOOL := uv==0.13.9
@@ -57,16 +59,22 @@ DECODERS ?=
 REPETITIONS ?= 1000
 TESTS ?= tests
 # Which tests `make test-long` runs, as an expression of pytest's marks.
-MARKS ?= long
+MARKS ?= long or deferred
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
+# Each process imports all tests, which is a large part of a quick run.
+ifeq ($(origin WORKERS),file)
+test test-windows: WORKERS = 3
+endif
+# The budget of tests/budget applies to the whole suite. A part that is named runs with its deferred tests.
+QUICK := $(if $(filter tests tests/,$(TESTS)),--quick,-m 'not long')
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-networks check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-costs test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-networks check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
-test test-long test-released test-newest: export PYTHONHASHSEED ?= 0
+test test-long test-costs test-released test-newest: export PYTHONHASHSEED ?= 0
 
 ##@ Start here
 
@@ -77,7 +85,7 @@ demo-duckdb: $(DUCKDB_INSTALLED) ## a sharded DuckDB loses a node, and still ans
 	$(BIN)/python examples/duckdb_demo.py
 
 test: install ## the tests of every change; TESTS=tests/paper for a part
-	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
+	$(BIN)/pytest $(TESTS) $(QUICK) -n $(WORKERS) --dist loadgroup
 
 check: install ## lint, format, types, layers, spelling
 	$(BIN)/ruff check .
@@ -97,6 +105,9 @@ install: $(INSTALLED) ## .venv with hash-pinned tools and this package in it
 
 test-long: install ## the tests that take too long for `make test`; MARKS=variant for a part
 	$(BIN)/pytest $(TESTS) -m '$(MARKS)' -n $(WORKERS) --dist loadgroup
+
+test-costs: install ## record the CPU time of the tests, from which `make test` selects; TESTS= names a part
+	$(BIN)/pytest $(TESTS) -m 'not long' -p tests.budget.recording -n $(WORKERS) --dist loadgroup
 
 test-released: install ## the previous release's version of each changed quick test, against today's source; TESTS= names others
 	$(BIN)/python tools/released_tests/run.py $(filter-out tests,$(TESTS))
@@ -141,7 +152,7 @@ test-frameworks-on-%:
 ##@ Tests with other programs
 
 test-windows: install-windows ## the quick tests and those of tests/external/windows, with Python for Windows under Wine
-	$(WINDOWS_PYTHON) -m pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
+	$(WINDOWS_PYTHON) -m pytest $(TESTS) $(QUICK) -n $(WORKERS) --dist loadgroup
 	$(BIN)/pytest tests/external/windows_host
 
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses

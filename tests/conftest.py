@@ -16,6 +16,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication._server import assembly
 from aegis_replication.storage.directory import DirectoryStorage
+from tests.budget import selection
 from tests.support import disk_extra, steady_time, variants, virtual_time, windows
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
@@ -102,7 +103,8 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
         file = nodeid.partition("::")[0]
         if file.startswith(("tests/process/", "tests/external/windows/")):
             return f"tests/process/{self._files.setdefault(file, len(self._files)) % 2}"
-        return file
+        # These two files run many of the same seeds, whose reports tools/find_mutants.py caches.
+        return file.replace("simulation/test_smoke_seeds.py", "simulation/test_mutants.py")
 
     def _assign_work_unit(self, node: Any) -> None:
         """Give `node` the next group: those of FIRST in that order, then the one with the most tests."""
@@ -152,9 +154,24 @@ def pytest_sort_files(config: pytest.Config, items: list[pytest.Item]) -> None:
         items.sort(key=lambda item: item.path.parts)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option of `make test`."""
+    parser.addoption("--quick", action="store_true", help="collect only the tests that are neither long nor deferred")
+
+
+@pytest.hookimpl(specname="pytest_pycollect_makeitem", tryfirst=True)
+def pytest_skip_slow_function(collector: pytest.Collector, name: str, obj: object) -> list[pytest.Item] | None:
+    """With `--quick`, make no tests of a long or deferred function. `-m` would deselect them only after that work."""
+    if name.startswith("test_") and collector.config.getoption("quick"):
+        is_long = any(mark.name == "long" for mark in getattr(obj, "pytestmark", ()))
+        if is_long or f"{collector.nodeid}::{name}" in selection.deferred():
+            return []
+    return None
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Apply `variants.quick` while all variants of a test are together, before any is deselected.
+def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generator[None, Any, Any]:
+    """Apply `variants.quick` and the budget while all variants of a test are together, before any is deselected.
 
     The further variants in the folders of FIRST also get the mark `extended`. Each test keeps a variant without it.
     """
@@ -165,6 +182,11 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
         if made[0].nodeid.startswith(FIRST):
             for test in further[1:] if further == made else further:
                 test.add_marker(pytest.mark.extended)
+        if collector.config.getoption("quick"):
+            return [test for test in made if not test.get_closest_marker("long")]
+        if f"{collector.nodeid}::{name}" in selection.deferred():
+            for test in made:
+                test.add_marker(pytest.mark.deferred)
     return made
 
 

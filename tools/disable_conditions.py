@@ -8,6 +8,7 @@
 Only a test in which a condition is true can notice that it is disabled. `record` finds those tests, also in the
 processes that they start, so that `sample` needn't run the others. Both work on a copy of HEAD in build/conditions.
 After a change, `record FILE...` brings the copy up to date, and records only the given test files again.
+That includes their deferred tests; otherwise only those of `make test` count.
 """
 
 import argparse
@@ -129,7 +130,7 @@ def record(patterns: list[str], tests: list[str]) -> None:
     results.write_text("".join("\t".join(row) + "\n" for row in kept))
     enter_copy()
     os.environ.update(CONDITION_RESULTS=str(results), CONDITION_LOG=str(WORK / "reached"))
-    options = ["-q", "--tb=no", "-m", "not long", *(tests or ["tests", "-n", "4", "--dist", "loadgroup"])]
+    options = ["-q", "--tb=no", "-m", "not long", *(tests or ["--quick", "-n", "3", "--dist", "loadgroup"])]
     subprocess.run([sys.executable, "-m", "pytest", *options], check=False)
 
 

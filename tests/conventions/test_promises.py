@@ -51,7 +51,7 @@ def test_make_test_runs_every_marked_test(markers):
     """Only pytest knows whether any variant is left, so it collects the marked files, and no others."""
     tests = {test for test, _ in markers}
     files = sorted({test.partition("::")[0] for test in tests})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "promise and not long", *files]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--quick", "-m", "promise", *files]
 
     listing = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
 

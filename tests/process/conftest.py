@@ -57,6 +57,10 @@ def copied_nodes() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         copy_nodes(patch, LAUNCH)
         yield
+
+
+def pytest_unconfigure() -> None:
+    """End the process that nodes are forked from. A fixture would add its CPU time to the cost of the last test."""
     ORIGINAL.end()
 
 

@@ -45,7 +45,8 @@ class Copy:
         """Return the exit code, or None while the process runs."""
         with self._lock:
             if self.returncode is None:
-                self.returncode = self._original.ask({"ended": self.pid})
+                self.returncode, cpu_seconds = self._original.ask({"ended": self.pid})
+                self._original.cpu_seconds += cpu_seconds
             return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
@@ -77,8 +78,10 @@ class Original:
     def __init__(self) -> None:
         self._process: subprocess.Popen[str] | None = None
         self._lock = threading.Lock()
+        # The CPU time of the ended copies, which getrusage reports only after `end`.
+        self.cpu_seconds = 0.0
 
-    def ask(self, question: Mapping[str, object]) -> int | None:
+    def ask(self, question: Mapping[str, object]) -> Any:
         """Send a one-line request, and return the one-line reply."""
         with self._lock:
             if self._process is None:
@@ -129,6 +132,7 @@ class Original:
         """End this process, but not the copies that are still running."""
         if self._process is not None:
             self._process.communicate()
+            self.cpu_seconds = 0.0
 
 
 ORIGINAL = Original()
@@ -156,8 +160,8 @@ def copy_on_demand() -> dict[str, Any]:
     while line := sys.stdin.readline():
         asked = json.loads(line)
         if "ended" in asked:
-            pid, status = os.waitpid(asked["ended"], os.WNOHANG)
-            answer = os.waitstatus_to_exitcode(status) if pid else None
+            pid, status, usage = os.wait4(asked["ended"], os.WNOHANG)
+            answer = (os.waitstatus_to_exitcode(status), usage.ru_utime + usage.ru_stime) if pid else (None, 0.0)
         else:
             answer = os.fork()
             if answer == 0:

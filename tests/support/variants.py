@@ -12,14 +12,14 @@ _HAS_UVLOOP = find_spec("uvloop") is not None
 def long(*values: object) -> list[Any]:
     """Return `values` as parameters that `make test` leaves to `make test-long`. A tuple is several arguments.
 
-    They also get the mark `variant`, so `make test-long MARKS='long and not variant'` skips them.
+    They also get the mark `variant`, by which `make test-long MARKS=...` can skip them.
     """
     marks = [pytest.mark.long, pytest.mark.variant]
     return [pytest.param(*each if isinstance(each, tuple) else [each], marks=marks) for each in values]
 
 
 def quick(*ids: str) -> pytest.MarkDecorator:
-    """Return a decorator that keeps only the variants with these ids in `make test`, and marks the others like `long`.
+    """Return a decorator that offers only the variants with these ids to `make test`, and marks the others `long`.
 
     An id is what pytest shows in brackets. Use this where the variants come from a fixture, a shared list or a product.
     """

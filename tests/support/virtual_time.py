@@ -28,7 +28,7 @@ class _Selector(selectors.SelectSelector):
         self.loop: VirtualLoop
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        # The loop's own socket only wakes it, so a busy loop without other sockets needs no system call.
+        # The loop's own socket carries only wake-ups and signals, which can wait until the loop is idle.
         if timeout == 0 and len(self._readers) == 1 and not self._writers:
             return []
         ready = super().select(0)

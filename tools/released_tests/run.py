@@ -1,7 +1,7 @@
 """Run the previous release's own quick tests against today's source: `make test-released`.
 
 A change that breaks programs passes `make test` if it also changes their tests. So this tool runs the released version
-of each test file that has since been changed, moved or deleted; `make test` runs the others. Arguments name other files
+of each test file that has since been changed, moved or deleted; `.ci/run` runs the others. Arguments name other files
 or folders of the release instead. Each failure needs a line in tests/released/excused.txt.
 """
 

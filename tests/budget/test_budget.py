@@ -1,0 +1,77 @@
+"""`make test` stays within its budget of recorded CPU time."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.budget import selection
+from tests.budget.selection import Cost, function_of, read_costs, read_essential, select, write_costs
+
+
+@pytest.fixture
+def collected(request):
+    """The test functions of the running `make test`."""
+    if not request.config.getoption("quick") or [*map(Path, request.config.args)] != [Path("tests")]:
+        pytest.skip("needs the collection of `make test`")
+    return {function_of(item.nodeid) for item in request.session.items}
+
+
+def test_selected_tests_fit_into_the_budget():
+    costs = read_costs()
+
+    total_ms = sum(costs[test].ms for test in costs.keys() - selection.deferred())
+
+    assert total_ms <= selection.BUDGET_MS, "make the tests of promises and of essential.txt cheaper"
+
+
+@pytest.mark.linux  # other systems have tests of their own
+def test_few_tests_lack_a_recorded_cost(collected):
+    unrecorded = collected - read_costs().keys()
+
+    files = " ".join(sorted(set(map(selection.file_of, unrecorded))))
+    assert len(unrecorded) <= selection.UNRECORDED_MAX, f"run: make test-costs TESTS='{files}'"
+
+
+@pytest.mark.linux  # other systems leave out tests
+def test_every_essential_test_is_collected(collected):
+    assert read_essential() - collected == set(), "essential.txt names tests that are gone, or marked `long`"
+
+
+def test_budget_goes_to_the_tests_with_the_cheapest_variants():
+    costs = {"a::one": Cost(1), "a::slow": Cost(20), "a::many": Cost(30, variants=10)}
+
+    assert select(costs, set(), budget_ms=40) == {"a::one", "a::many"}
+    assert select(costs, set(), budget_ms=51) == costs.keys()
+
+
+def test_promises_and_essential_tests_are_selected_first():
+    costs = {"a::promise": Cost(900, is_promise=True), "a::essential": Cost(900), "a::cheap": Cost(1)}
+
+    assert select(costs, {"a::essential"}, budget_ms=1000) == {"a::promise", "a::essential"}
+
+
+def test_each_file_keeps_its_cheapest_test_unless_that_is_slow():
+    costs = {"a::second": Cost(200), "a::first": Cost(100), "b::slow": Cost(selection.FIRST_OF_FILE_MS_MAX + 1)}
+
+    assert select(costs, set(), budget_ms=0) == {"a::first"}
+
+
+def test_costs_round_trip_through_their_file(tmp_path):
+    costs = {"a.py::x": Cost(1_234_567, 1000, is_promise=True), "a.py::y": Cost(0), "b.py::x": Cost(2)}
+
+    write_costs(costs, tmp_path / "costs.txt")
+
+    assert read_costs(tmp_path / "costs.txt") == costs
+
+
+@pytest.mark.posix("costs are recorded with getrusage")
+def test_recording_updates_changed_costs_and_drops_deleted_tests(tmp_path):
+    from tests.budget.recording import existing, merge
+
+    (tmp_path / "a").write_text("test_noisy test_slower test_not_run")
+    names = ["a::test_noisy", "a::test_slower", "a::test_not_run", "a::test_deleted", "b::test_noisy"]
+    measured = {"a::test_noisy": Cost(120), "a::test_slower": Cost(200), "a::test_new": Cost(5)}
+
+    merged = merge(existing(dict.fromkeys(names, Cost(100)), tmp_path), measured)
+
+    assert merged == measured | {"a::test_noisy": Cost(100), "a::test_not_run": Cost(100)}
