@@ -14,10 +14,14 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  all:
-    name: .ci/run
+  part:
+    name: .ci/run ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [check, quick, long, simulations, external, windows, extended]
     # .ci/run installs Debian's packages, as root. Ubuntu has Chromium only as a snap. The tests start PostgreSQL as nobody.
     container:
       image: python:3.12-trixie
@@ -37,9 +41,9 @@ jobs:
           uv python install 3.14 3.15
           uv python dir --bin >>"$GITHUB_PATH"
       - name: Install micromamba, which provides Python for Windows
-        uses: mamba-org/setup-micromamba@v2
-      - run: bash .ci/run
-      - run: make test-long MARKS=extended PYTHON="$(bash tools/find_python.sh 3.14)"
+        if: matrix.part == 'windows'
+        uses: mamba-org/setup-micromamba@v3
+      - run: bash .ci/run ${{ matrix.part }}
 
   test:
     name: make test (${{ matrix.os }}, Python ${{ matrix.python }})
