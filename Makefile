@@ -34,7 +34,7 @@ UPSTREAM_UNPACKED := build/upstream/$(notdir $(VENV)).unpacked
 # Each lock is complete, so pip needn't resolve it. If it does, older versions such as 23.2 take a dependency with an
 # extra, like anyio[trio], for another package than the pinned anyio, and refuse it as unpinned.
 INSTALL_LOCKED = $(INSTALLER) --quiet --disable-pip-version-check --require-hashes --no-deps
-# .ci/run fills several environments, and sets USE_UV because pip needs half a minute for each.
+# .ci/run fills several environments, for each of which pip needs half a minute. So it installs uv, and sets USE_UV.
 INSTALLER = $(if $(USE_UV),$(LOCK_VENV)/bin/uv pip install --python $(BIN)/python,$(BIN)/python -m pip install)
 
 # Pinned here because it writes the pins of everything else.

@@ -117,7 +117,7 @@ def rows(path: Path) -> list[list[str]]:
 
 
 def record(patterns: list[str], tests: list[str]) -> None:
-    """Copy and instrument HEAD, and record the conditions that are true in each of `tests`, or else in all tests."""
+    """Copy and instrument HEAD, and record the conditions that are true in each of `tests`, or of `make test`."""
     shutil.rmtree(COPY if tests else WORK, ignore_errors=True)
     subprocess.run(["git", "clone", "--quiet", ROOT, COPY], check=True)
     source = COPY / "src/aegis_replication"
