@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator
 
 from aegis_replication.errors import CorruptRecord, DiskFailed
-from aegis_replication.storage._disk_store.engine import Write
+from aegis_replication.storage._disk_store.row_database import Write
 from aegis_replication.storage._disk_store.working_space import DELETED_BYTES_MAX
 
 
 class SimulatedEngine:
-    """An Engine in a dict. It belongs to a disk, and each process calls `reopen` first."""
+    """A RowDatabase in a dict. It belongs to a disk, and each process calls `reopen` first."""
 
     path = "store"
     full = ""

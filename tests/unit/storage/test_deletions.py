@@ -14,8 +14,8 @@ from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.references import decode_reference
 from aegis_replication.storage._disk_store import gaps, working_space
 from aegis_replication.storage._disk_store.disk_store import DiskStore
-from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
 from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.row_database import AFTER_ALL_KEYS
 from tests.support.disk_extra import import_or_skip
 from tests.support.variants import long, quick
 from tests.support.waiting import until

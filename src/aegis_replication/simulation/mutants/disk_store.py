@@ -10,8 +10,8 @@ from aegis_replication.state_machine.references import Layers, Reference
 from aegis_replication.state_machine.store import Row
 from aegis_replication.storage._disk_store import tables
 from aegis_replication.storage._disk_store.disk_store import DiskStore
-from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.row_database import Write
 from aegis_replication.storage._disk_store.table_space import TableSpace
 
 bugs = MutantGroup(scenario="disk-store")

@@ -7,7 +7,7 @@ the batch of its row. A layer keeps the entries of rows that have changed since,
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from aegis_replication.storage._disk_store.engine import Engine, Write
+from aegis_replication.storage._disk_store.row_database import RowDatabase, Write
 from aegis_replication.storage._disk_store.tables import decode_item, header_key
 
 LEASE_FIELD: Final = 4
@@ -41,7 +41,7 @@ def entry_writes(table: int, rows: Iterable[tuple[bytes, bytes]], value: bytes |
     return [(prefix + entry, value) for row in long_rows for entry in index_entries_of(*row)]
 
 
-def scan_entries(engine: Engine, table: int, start: bytes) -> Iterator[bytes]:
+def scan_entries(engine: RowDatabase, table: int, start: bytes) -> Iterator[bytes]:
     """Iterate over a table's entries from `start` to the end of its index."""
     prefix = header_key(table)
     return (key[len(prefix) :] for key, _ in engine.scan(prefix + start, prefix + bytes([start[0] + 1])))

@@ -18,8 +18,8 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._base.system import IS_WINDOWS
 from aegis_replication.errors import ConfigError, CorruptRecord
 from aegis_replication.log import EntryId
-from aegis_replication.storage._disk_store.engine import Engine
 from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.row_database import RowDatabase
 from aegis_replication.storage._disk_store.table_space import TableSpace
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.storage.files import Files, RealFiles
@@ -49,7 +49,7 @@ def require_engine() -> None:
     raise ConfigError(f"the disk store needs rocksdict, which is not installed: {advice}")
 
 
-def _open_engine(snapshots: FileSnapshots, files: RealFiles | None = None, *, read_only: bool = False) -> Engine:
+def _open_engine(snapshots: FileSnapshots, files: RealFiles | None = None, *, read_only: bool = False) -> RowDatabase:
     """Open the engine in the data directory of `snapshots`."""
     require_engine()
     from aegis_replication.storage._disk_store.rocks import RocksEngine

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import rocksdict
 
-from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
+from aegis_replication.storage._disk_store.row_database import AFTER_ALL_KEYS
 from aegis_replication.storage._disk_store.working_space import DELETED_BYTES_MAX
 
 GarbageRange: TypeAlias = tuple[bytes, bytes, int]

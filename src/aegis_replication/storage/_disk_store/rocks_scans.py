@@ -11,8 +11,8 @@ from typing import Any, Final, TypeAlias
 
 import rocksdict
 
-from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS, Write
 from aegis_replication.storage._disk_store.gaps import Gaps
+from aegis_replication.storage._disk_store.row_database import AFTER_ALL_KEYS, Write
 
 _Row: TypeAlias = tuple[bytes, bytes]
 

@@ -11,14 +11,14 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.state_machine.references import Reference, decode_reference
 from aegis_replication.storage._disk_store import tables
-from aegis_replication.storage._disk_store.engine import Engine, Write
+from aegis_replication.storage._disk_store.row_database import RowDatabase, Write
 from aegis_replication.storage._disk_store.tables import Header
 
 
 class TableSpace:
     """Writes to tables, and keeps each one while a store or a durable checkpoint may need it."""
 
-    def __init__(self, engine: Engine, random: Random) -> None:
+    def __init__(self, engine: RowDatabase, random: Random) -> None:
         self.engine, self._random = engine, random
         self.headers: dict[int, Header] = {}
         with suppress(CorruptRecord):  # `engine.damage` reports it

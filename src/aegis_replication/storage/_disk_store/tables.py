@@ -15,7 +15,7 @@ from aegis_replication.errors import CorruptRecord
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine.references import Layers, Reference
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored, in_pieces
-from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS, Engine, Write
+from aegis_replication.storage._disk_store.row_database import AFTER_ALL_KEYS, RowDatabase, Write
 
 ABSENT: Final = b""
 """The encoded item of a deleted key. As a row, it hides that key in the layers below its table."""
@@ -65,7 +65,7 @@ def row_writes(table: int, rows: Iterable[EncodedRow], *, has_layers: bool) -> l
     return [(prefix + key, item or absent) for key, item in rows]
 
 
-def read_headers(engine: Engine) -> dict[int, Header]:
+def read_headers(engine: RowDatabase) -> dict[int, Header]:
     """Return the header of each table in the engine."""
     headers, start = {}, b""
     while found := next(engine.scan(start, AFTER_ALL_KEYS), None):
@@ -77,7 +77,7 @@ def read_headers(engine: Engine) -> dict[int, Header]:
 
 
 def undo_records(
-    engine: Engine, headers: Mapping[int, Header], reference: Reference
+    engine: RowDatabase, headers: Mapping[int, Header], reference: Reference
 ) -> Iterator[tuple[int, dict[bytes, bytes]]]:
     """Yield the number and the replaced items of each batch after `reference`, the last one first.
 
@@ -101,7 +101,7 @@ def owns_key(layers: Layers, key: bytes) -> bool:
 
 
 def scan(
-    engine: Engine,
+    engine: RowDatabase,
     changes: Mapping[bytes, bytes],
     table: int,
     layers: Layers,
@@ -144,7 +144,7 @@ def min_range_end(one: bytes | None, other: bytes | None) -> bytes | None:
 
 
 def _scan_table(
-    engine: Engine, table: int, start: bytes, end: bytes | None, reverse: bool, fill_cache: bool
+    engine: RowDatabase, table: int, start: bytes, end: bytes | None, reverse: bool, fill_cache: bool
 ) -> Iterator[EncodedRow]:
     """Iterate over a range of one table as of this call, including ABSENT rows."""
     rows = engine.scan(*_row_range(table, start, end), reverse=reverse, fill_cache=fill_cache)
@@ -195,7 +195,7 @@ def decode_pieces(rows: Iterable[EncodedRow], piece_bytes: int) -> Iterator[list
     return in_pieces(((key, decode_item(encoded)) for key, encoded in rows), piece_bytes)
 
 
-def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Reference) -> Iterator[list[Row]]:
+def referenced_rows(engine: RowDatabase, headers: Mapping[int, Header], reference: Reference) -> Iterator[list[Row]]:
     """Return the pieces that `reference` stands for, without changing the engine. Some may be empty."""
     undone: dict[bytes, bytes] = {}
     for _, replaced in undo_records(engine, headers, reference):
@@ -207,7 +207,7 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     return pieces
 
 
-def piece_sizes(engine: Engine, headers: Mapping[int, Header], reference: Reference) -> Iterator[tuple[int, int]]:
+def piece_sizes(engine: RowDatabase, headers: Mapping[int, Header], reference: Reference) -> Iterator[tuple[int, int]]:
     """Yield the number of rows and the size of each piece of `referenced_rows`.
 
     Writes wait for this during a split without totals. So a key range of a single layer builds no rows.

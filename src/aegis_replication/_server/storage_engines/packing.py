@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication._core.transactions.engine_steps import STORED_NAME
-from aegis_replication._server.engines.directories import paths_below
+from aegis_replication._server.storage_engines.directories import paths_below
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageError
 from aegis_replication.storage.files import RealFiles
 

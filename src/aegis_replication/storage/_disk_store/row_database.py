@@ -1,4 +1,4 @@
-"""The interface of the embedded engine, which RocksDB and the simulator implement."""
+"""The interface of the embedded database, which RocksDB and the simulator implement."""
 
 from collections.abc import Collection, Iterator
 from typing import Final, Protocol, TypeAlias
@@ -6,13 +6,13 @@ from typing import Final, Protocol, TypeAlias
 from aegis_replication.errors import CorruptRecord
 
 AFTER_ALL_KEYS: Final = b"\xff" * 9
-"""A bound above every key of the engine."""
+"""A bound above every key of the database."""
 
 Write: TypeAlias = tuple[bytes, bytes | None]
 """A key and its new value. None deletes the key."""
 
 
-class Engine(Protocol):
+class RowDatabase(Protocol):
     """An ordered map of bytes. A crash may lose the latest batches, but none from before the last flush.
 
     A read that meets damaged data sets `damage` and raises it.
@@ -20,11 +20,11 @@ class Engine(Protocol):
 
     path: str
     damage: CorruptRecord | None
-    full: str  # why the engine lacks disk space or file descriptors; "" once a write has succeeded again
+    full: str  # why the database lacks disk space or file descriptors; "" once a write has succeeded again
 
     @property
     def size_bytes(self) -> int:
-        """The size of the engine's files."""
+        """The size of the database's files."""
 
     @property
     def live_bytes(self) -> int:
@@ -61,7 +61,7 @@ class Engine(Protocol):
     def write(self, batch: list[Write], cleared: Collection[tuple[bytes, bytes]] = ()) -> bool:
         """Atomically write `batch` and delete the ranges `cleared`, without waiting.
 
-        If the engine is overloaded, full or damaged, writes nothing and returns False. Raises DiskFailed.
+        If the database is overloaded, full or damaged, writes nothing and returns False. Raises DiskFailed.
         """
 
     def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
@@ -87,7 +87,7 @@ class Engine(Protocol):
         """Make all earlier writes durable. May be called in another thread. Raises StorageError."""
 
     def reset(self) -> None:
-        """Replace a damaged engine by an empty one. Open scans raise CorruptRecord from then on."""
+        """Replace a damaged database by an empty one. Open scans raise CorruptRecord from then on."""
 
     def close(self) -> None:
-        """Release the engine's files."""
+        """Release the database's files."""
