@@ -15,6 +15,10 @@ Invariants:
 
 - A transaction is committed if and only if its Commit was applied in the log of its primary shard.
 - A prepared part keeps its locks until it is resolved, so it can still be applied with the same results.
+- Every lock belongs to a prepared part, and an exclusive lock to only one.
+- An engine's shard has at most one holder, and its data doesn't change while it is held.
+- A change of that holder is stored with the batch that makes it.
+- A write waits only for a reservation that is active and older.
 - A command waits for a lock only while its transaction holds none in a higher shard, so there is no deadlock.
 - Safety doesn't depend on anything in a leader's memory. Losing a queue costs at most a retry.
 """

@@ -152,6 +152,7 @@ class LockWaits:
 
     def _queue(self, waiter: Waiter) -> None:
         """Put a waiter at the end of the queue."""
+        assert len(self.waiters) < WAITERS_MAX, f"{waiter.caller} joins a full queue of {len(self.waiters)}"
         self.waiters.append(waiter)
         self._requested_locks.add(waiter.locks)
         self._size_bytes += len(waiter.body)
