@@ -165,8 +165,9 @@ def test_a_restart_returns_when_the_node_is_ready(cluster):
 def test_a_start_without_a_majority_succeeds_and_says_that_the_node_is_not_ready(machines):
     machines[0].shell("systemctl enable --now aegis")
     assert machines[0].unit("StatusText").startswith("not ready: ")
-    machines[1].shell("systemctl enable --now aegis")
-    wait_ready(machines[:2])
+    for machine in machines[1:]:
+        machine.shell("systemctl enable --now aegis")
+    wait_ready(machines)
 
 
 @pytest.mark.parametrize("file", ["aegis.toml", "n3.crt"])
