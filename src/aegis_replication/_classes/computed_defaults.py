@@ -1,10 +1,14 @@
 """The defaults of an own machine's commands that a factory computes. The leader logs them, so that replicas agree."""
 
 import dataclasses
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
+
+from aegis_replication._classes.fields import join_container, split_container
+from aegis_replication._classes.records import is_encoded_as
 
 _CONSTANT: Final = (msgspec.NODEFAULT, dataclasses.MISSING, list, dict, set, frozenset, tuple, bytearray)
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw] | dict[Any, msgspec.Raw]).decode
@@ -12,21 +16,34 @@ _struct_fields = lru_cache(maxsize=1024)(msgspec.structs.fields)
 _type_info: Any = lru_cache(maxsize=1024)(msgspec.inspect.type_info)
 
 
-@lru_cache(maxsize=1024)
 def has_computed_defaults(kind: type) -> bool:
     """Return whether a field of `kind`, at any depth, has a default that may differ each time."""
-    pending: list[Any] = [msgspec.inspect.type_info(kind)]
+    return bool(_computed_field_names(kind))
+
+
+@lru_cache(maxsize=1024)
+def _computed_field_names(kind: type) -> frozenset[str]:
+    """Return the names of the fields of `kind`, at any depth, that have a computed default or can hold one."""
+    return frozenset(
+        field.name
+        for field in _fields_within(_type_info(kind))
+        if any(each.default_factory not in _CONSTANT for each in _fields_within(field))
+    )
+
+
+def _fields_within(info: msgspec.inspect.Type | msgspec.inspect.Field) -> Iterator[msgspec.inspect.Field]:
+    """Yield all fields within a type, or a field and all those within it."""
+    pending: list[Any] = [info]
     seen = set()
     while pending:
         part = pending.pop()
-        if isinstance(part, msgspec.inspect.Field) and part.default_factory not in _CONSTANT:
-            return True
+        if isinstance(part, msgspec.inspect.Field):
+            yield part
         if isinstance(part, tuple):
             pending += part
         elif isinstance(part, msgspec.Struct) and id(part) not in seen:
             seen.add(id(part))
             pending += msgspec.structs.astuple(part)
-    return False
 
 
 def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
@@ -34,6 +51,13 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
 
     What was sent stays as it is, because `__post_init__` may have changed it in `value`, and will run again.
     """
+    kind: Any = type(value)
+    names = _computed_field_names(kind)
+    return _complete(sent, value, names) if names else sent
+
+
+def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str]) -> Any:
+    """Do as `with_computed_defaults`, but search only the fields with these `names`."""
     fields: dict[str, Any] = {}
     if isinstance(value, msgspec.Struct):
         fields = {each.encode_name: each for each in _struct_fields(type(value))}
@@ -43,6 +67,10 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
         fields = {each.name: each for each in _type_info(type(value)).fields}
     elif not isinstance(value, list | tuple | dict):
         return sent
+    if is_encoded_as(value, bytes(sent)):  # nothing was omitted, and the loops below are many times slower
+        return sent
+    if isinstance(value, dict) and not fields:
+        return _complete_dict(sent, value, names)
     try:
         parts = _decode_parts(sent)
     except msgspec.ValidationError:  # `__post_init__` has replaced a plain value
@@ -54,11 +82,21 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
         is_needed = False
         for key, field in reversed([*(fields.items() if is_map else enumerate(fields.values(), has_tag))]):
             is_needed = field.default_factory not in _CONSTANT or (is_needed and not is_map)  # an array has no gaps
-            if key in items:
-                items[key] = with_computed_defaults(items[key], getattr(value, field.name))
-            elif is_needed:
+            if key in items and field.name in names:
+                items[key] = _complete(items[key], getattr(value, field.name), names)
+            elif key not in items and is_needed:
                 items[key] = getattr(value, field.name)
-    elif isinstance(value, list | tuple | dict) and len(value) == len(items):
-        values = value.values() if isinstance(value, dict) else value
-        items = {key: with_computed_defaults(items[key], each) for key, each in zip(items, values, strict=True)}
+    elif isinstance(value, list | tuple) and len(value) == len(items):
+        items = {key: _complete(items[key], each, names) for key, each in zip(items, value, strict=True)}
     return items if is_map else [items[key] for key in sorted(items)]
+
+
+def _complete_dict(sent: msgspec.Raw, value: dict[Any, Any], names: frozenset[str]) -> msgspec.Raw:
+    """Do as `_complete` for a dict. Its keys stay encoded, because they may be objects."""
+    is_map, parts = split_container(bytes(sent))
+    positions = range(1, len(parts), 2) if is_map else range(len(parts))  # `__post_init__` may have indexed a list
+    if not value or len(positions) != len(value):
+        return sent
+    for position, each in zip(positions, value.values(), strict=True):
+        parts[position] = msgspec.Raw(msgspec.msgpack.encode(_complete(parts[position], each, names)))
+    return msgspec.Raw(join_container(is_map, parts))
