@@ -1,5 +1,8 @@
 """Count the function calls, turns and packets of a write and a read, alone and in a batch.
 
+Three more workloads show the cost for each element of a value: a query and a command of a class whose objects hold
+sets, and a large command of an own machine that has a default factory.
+
 The real client and three real nodes run in this process, with logs on disk, the in-memory transport and a virtual
 clock. The counts therefore don't depend on the speed or load of the machine. Sockets, TLS and heartbeats are left out.
 
@@ -16,11 +19,15 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
+import msgspec
+
 BATCH = 64
+ELEMENTS = 100
 ROUNDS = 4
 VALUE = bytes(256)
 SEGMENT_BYTES = 2 * 1024 * 1024  # holds all writes of a run, and is quick to preallocate
@@ -125,8 +132,8 @@ async def measure(nodes: list[Any], request: Callable[[str], Awaitable[object]],
     )
 
 
-async def measure_all(directory: str) -> dict[str, Cost]:
-    """Start a cluster in `directory`, and return the cost of each workload."""
+async def measure_keys(directory: str) -> dict[str, Cost]:
+    """Start a cluster in `directory`, and return the cost of each workload on keys."""
     # Imported after `VirtualClock.install`, because the package chooses its clock on import.
     from aegis_replication import LocalCluster
     from aegis_replication.storage.directory import DirectoryStorage
@@ -142,6 +149,69 @@ async def measure_all(directory: str) -> dict[str, Cost]:
             f"{BATCH} writes": await measure(nodes, lambda key: db.put(key, VALUE), BATCH),
             f"{BATCH} reads": await measure(nodes, db.get, BATCH),
         }
+
+
+async def measure_class() -> dict[str, Cost]:
+    """Return the cost of a query and a command on a list of objects with a set of text and a `__post_init__`."""
+    import aegis_replication as aegis
+
+    @dataclass
+    class Post:
+        likes: int
+        tags: set[str]
+
+        def __post_init__(self) -> None:
+            assert self.likes >= 0
+
+    class Blog(aegis.StateMachine):
+        posts: list[Post]
+
+        def __init__(self) -> None:
+            self.posts = [Post(0, {"a", "b", "c"}) for _ in range(ELEMENTS)]
+
+        @aegis.query
+        def count(self) -> int:
+            return sum(len(post.tags) for post in self.posts)
+
+        @aegis.command
+        def like(self) -> None:
+            self.posts[0].likes += 1
+
+    async with aegis.LocalCluster(1, machines=[Blog], seed=1) as cluster:
+        blog, nodes = cluster.client().machine(Blog), list(cluster.nodes.values())
+        return {
+            "sets write": await measure(nodes, lambda _: blog.like(), 1),
+            "sets read": await measure(nodes, lambda _: blog.count(), 1),
+        }
+
+
+async def measure_own_machine() -> dict[str, Cost]:
+    """Return the cost of a command with many rows beside a field that has a default factory."""
+    from aegis_replication import LocalCluster
+    from aegis_replication.state_machine.base import CommandMachine
+
+    class Load(msgspec.Struct, array_like=True, tag=1):
+        rows: list[tuple[int, float]]
+        created: float = msgspec.field(default_factory=time.time)
+
+    class Sink(CommandMachine):
+        kind = "sink"
+
+        def __init__(self) -> None:
+            self.handlers = {Load: lambda _: None}
+
+        def query(self, query: Any) -> None:
+            pass
+
+        def freeze(self) -> Iterator[bytes]:
+            return iter([b"empty"])
+
+        def restore(self, pieces: Iterable[bytes]) -> None:
+            pass
+
+    async with LocalCluster(1, state_machine=Sink, seed=1) as cluster:
+        db, command = cluster.client(), Load([(number, 0) for number in range(ELEMENTS)])
+        return {"factory": await measure(list(cluster.nodes.values()), lambda _: db.call(command), 1)}
 
 
 def print_table(costs: dict[str, Cost], *, by_function: bool) -> None:
@@ -168,7 +238,7 @@ def main() -> None:
         tempfile.TemporaryDirectory(prefix="aegis-cost-") as directory,
         asyncio.Runner(debug=False, loop_factory=lambda: SingleThreadLoop(clock)) as runner,
     ):
-        costs = runner.run(measure_all(directory))
+        costs = runner.run(measure_keys(directory)) | runner.run(measure_class()) | runner.run(measure_own_machine())
     if arguments.json:
         print(json.dumps({workload: cost._asdict() for workload, cost in costs.items()}))
     else:

@@ -17,6 +17,9 @@ BUDGET = {
     "1 read": (344, 3, 4),
     "64 writes": (7858, 4, 132),
     "64 reads": (4695, 3, 130),
+    "sets write": (6126, 1, 2),
+    "sets read": (2267, 1, 2),
+    "factory": (328, 1, 2),
 }
 CALLS_ABOVE_MAX = 0.03
 CALLS_BELOW_MAX = 0.10  # a budget with more slack would hide the next regression
