@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 TREE = ROOT / "build" / "released-tests"
 EXCUSED = "tests/released/excused.txt"
-KINDS = ("internal", "wording", "lifted-refusal", "wrong-result", "older-promise")
+KINDS = ("internal", "wording", "lifted-refusal", "wrong-result")
 
 
 def main(named: list[str]) -> int:
