@@ -1,0 +1,30 @@
+"""Edits of a sequence with a read context from before the object's deletion."""
+
+import pytest
+
+from aegis_replication._core.objects.methods import DELETE
+from aegis_replication.errors import ContextTooOld
+from tests.support.object_lab import story
+
+TEXT = ("text", "Text")
+
+
+@story()
+async def test_old_positions_are_refused_although_their_writer_has_a_surviving_edit(lab, db):
+    lab.do("a", TEXT, "append", "old")
+    lab.wait_converged()
+    lab.isolate("c")
+    lab.do("a", TEXT, "append", "new")
+    before = lab.objects("a").store.find(*TEXT).read_context()
+    lab.do("c", TEXT, DELETE)
+    lab.heal()
+    lab.wait_converged()
+    text = db.crdt(*TEXT)
+
+    with pytest.raises(ContextTooOld, match="deleted after this read"):
+        await text.delete(0, 3, context=before)
+    after = (await text.read()).context
+    await text.insert(0, "o", context=before)
+    await text.delete(2, context=after)
+
+    assert await text.value() == "one"
