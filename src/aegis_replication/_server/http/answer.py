@@ -25,6 +25,7 @@ class Request(msgspec.Struct, frozen=True):
     address: str = "?"  # of the caller
     token: bytes = b""  # from the header Authorization
     subject_error: str = ""  # why the subject of the caller's certificate is invalid
+    may_read_all: bool = True  # False for a user without the role read on all keys
 
     def __repr__(self) -> str:
         """Return the method and the path. The token must never reach a log."""

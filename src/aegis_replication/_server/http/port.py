@@ -170,8 +170,10 @@ class HttpPort:
                 return _TLS_REQUIRED, 0.0
             if not is_probe:
                 return error(403, request.subject_error) if request.subject_error else _NO_CERTIFICATE, 0.0
-        elif guard is None or guard.identify(origin, digest) is not None:
+        elif guard is None:
             return await self._find_page(request), 0.0
+        elif (rights := guard.identify(origin, digest)) is not None:
+            return await self._find_page(replace(request, may_read_all=rights.read.has(b""))), 0.0
         elif digest or not is_probe:
             delay_seconds = guard.note_stranger(origin, digest)
         return await self._answer_unauthenticated(request), delay_seconds

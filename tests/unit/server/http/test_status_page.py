@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
@@ -220,7 +221,8 @@ async def test_unauthenticated_viewer_gets_401_with_sign_in_form_and_no_state():
         "n1", {"/ui": lambda request: document(), "/ui/state": lambda _: json_response("n1")}, listen="[::1]:0"
     )
     port.guard = lambda: SimpleNamespace(
-        identify=lambda origin, digest: digest == digest_of(b"right") or None, note_stranger=lambda *_: 0.0
+        identify=lambda origin, digest: Rights("ada", []) if digest == digest_of(b"right") else None,
+        note_stranger=lambda *_: 0.0,
     )
     port.open()
 

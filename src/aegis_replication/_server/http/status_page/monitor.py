@@ -13,6 +13,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
 from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.http.answer import HttpResponse, Request, error
+from aegis_replication._server.http.node_view import view_of
 from aegis_replication._server.http.status_page.links import NodeLinks
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.observability.activity import SLOT_SECONDS, ActivityPoint, ClusterActivity
@@ -22,7 +23,7 @@ from aegis_replication._server.observability.survey import StatusSurvey
 from aegis_replication.errors import AegisError, Unavailable
 
 STATE_CACHE_SECONDS: Final = 1.0
-"""All viewers share one state for this long, so that the load on the cluster doesn't depend on their number."""
+"""Viewers who may see the same share one state for this long, so that the load doesn't depend on their number."""
 
 IDLE_TIMEOUT_SECONDS: Final = 10.0
 """The connections to other nodes are closed when nobody has asked for this long."""
@@ -43,7 +44,7 @@ class ClusterMonitor:
         self._links = NodeLinks(dialer)
         self._activity = ClusterActivity()
         self._lock = asyncio.Lock()
-        self._cached_response: HttpResponse
+        self._cache: dict[bool, tuple[float, HttpResponse]] = {}  # by `may_read_all`, with the time of collection
         self._collected_at = -inf
 
     async def run(self) -> None:
@@ -62,37 +63,41 @@ class ClusterMonitor:
         """Return the state of the cluster, or 503 if the node hasn't started or has failed."""
         if not self._node.has_started:
             return error(503, f"{self._node.id} is still starting")
-        if failure := self._node.liveness().get("failed"):  # the program that embeds the node may live on
+        if failure := view_of(self._node, request).liveness().get("failed"):  # an embedding program may live on
             return error(503, f"{self._node.id} {failure}")
         async with self._lock:
-            if self._age_seconds >= STATE_CACHE_SECONDS:
-                state = await self._collect(request.token if self._needs_token() else b"")
-                self._cached_response = HttpResponse(200, msgspec.json.encode(state))
-                self._collected_at = asyncio.get_running_loop().time()
-        return self._cached_response
+            now = asyncio.get_running_loop().time
+            collected_at, response = self._cache.get(request.may_read_all, (-inf, None))
+            if response is None or now() - collected_at >= STATE_CACHE_SECONDS:
+                response = HttpResponse(200, msgspec.json.encode(await self._collect(request)))
+                self._collected_at = now()
+                self._cache[request.may_read_all] = self._collected_at, response
+        return response
 
     @property
     def _age_seconds(self) -> float:
         """The time since the state was last collected."""
         return asyncio.get_running_loop().time() - self._collected_at
 
-    async def _collect(self, token: bytes) -> dict[str, Any]:
-        """Return the current state of the cluster."""
-        own = self._extract_activity(self._node.status_report(with_activity=True))
+    async def _collect(self, request: Request) -> dict[str, Any]:
+        """Return the current state of the cluster, as the caller of `request` may see it."""
+        own = self._extract_activity(view_of(self._node, request).status_report(with_activity=True))
         unlisted = [peer for peer, address in own.addresses.items() if ":" not in address]
         if unlisted:  # nodes inside programs need no client port
             note = f"only {own.node} is shown: there is no client port at {', '.join(unlisted)}"
             diagnosis = diagnose_alone(own, self._node.shard_overview(), note)
         else:
-            diagnosis = await self._diagnose(own, token)
+            diagnosis = await self._diagnose(own, request)
         return page_state(own, diagnosis, self._activity.points([row["node"] for row in diagnosis.rows], time.time()))
 
-    async def _diagnose(self, own: StatusReport, token: bytes) -> Diagnosis:
+    async def _diagnose(self, own: StatusReport, request: Request) -> Diagnosis:
         """Ask the other nodes, and return the diagnosis."""
+        token = request.token if self._needs_token() else b""
+        body = wire.WITH_ACTIVITY if request.may_read_all else wire.REDACTED_WITH_ACTIVITY
         survey = StatusSurvey([own.client_address])
         survey.add([own])
         while survey.waiting:
-            survey.add(await asyncio.gather(*(self._ask_status(address, token) for address in survey.waiting)))
+            survey.add(await asyncio.gather(*(self._ask_status(address, body, token) for address in survey.waiting)))
         nodes = survey.nodes()
         address = catalog_address(nodes)
         if address is None:
@@ -105,10 +110,10 @@ class ClusterMonitor:
             return diagnose(nodes, failure)
         return diagnose(nodes, msgspec.convert(reply, ShardOverview))
 
-    async def _ask_status(self, address: str, token: bytes) -> StatusReport | AegisError:
+    async def _ask_status(self, address: str, body: bytes, token: bytes) -> StatusReport | AegisError:
         """Return the status of the node at `address`, or the error of the request."""
         try:
-            reply = await self._links.ask(address, wire.STATUS, wire.WITH_ACTIVITY, token)
+            reply = await self._links.ask(address, wire.STATUS, body, token)
             return self._extract_activity(parse_status(reply))
         except AegisError as failure:
             return failure
