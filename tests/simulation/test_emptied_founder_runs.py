@@ -1,14 +1,18 @@
 """Simulated runs in which an emptied initial voter returns with `wait_for_all_founders`."""
 
+import pytest
+
 from aegis_replication.simulation import run
 
 
-def test_emptied_founder_that_waits_for_all_loses_nothing() -> None:
-    report = run(0, scenario="emptied-founder")
+@pytest.mark.parametrize("seed", [0, 1], ids=["holder is silent", "holder dials"])
+def test_emptied_founder_that_waits_for_all_loses_nothing(seed: int) -> None:
+    report = run(seed, scenario="emptied-founder")
 
     assert report.failures == ()
     assert report.faults["founder_emptied"] == 1
 
 
-def test_emptied_founder_that_waits_for_one_peer_loses_a_write() -> None:
-    assert [each.invariant for each in run(0, mutant="founder_awaits_one_peer").failures] == ["leader completeness"]
+@pytest.mark.parametrize(("seed", "mutant"), [(0, "founder_awaits_one_peer"), (1, "founder_relies_on_refusal")])
+def test_mutant_loses_a_write(seed: int, mutant: str) -> None:
+    assert [each.invariant for each in run(seed, mutant=mutant).failures] == ["leader completeness"]
