@@ -4,6 +4,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 SECTOR_BYTES: Final = 512
+PAGE_BYTES: Final = 4096
 
 Undo: TypeAlias = tuple[int, bytes | int, int]
 """(offset, previous bytes, call) for a write that isn't durable; (offset, length, call) for one that is."""

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.faults.last_page import LastPageFaults
 from aegis_replication.simulation.faults.wrong_data import (
     COMPARE_INTERVAL_MS,
     ForeignData,
@@ -146,6 +147,12 @@ def _state_corruption_plan(plan: Plan, random: Random) -> Plan:
     return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=COMPARE_INTERVAL_MS)
 
 
+def _last_page_plan(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which segments change often, and the log may never become quiet."""
+    plan = replace(_plan_without_faults(plan, random), may_upgrade=False, segment_bytes=16 * 1024, weather=CALM)
+    return replace(plan, nodes=random.choice((1, 3)), pause_ms=random.choice((15.0, 60.0, 300.0)))
+
+
 VARIANTS: Final = (
     Variant("torn-writes", "power failures lose the start of a write", "beginnings", 0.2, _torn_writes_plan),
     Variant("stale-acks", "a leader gets acknowledgements from an old term", "echoes", 0.08, _stale_acks, stacks=True),
@@ -178,4 +185,12 @@ VARIANTS: Final = (
         accepts_machine=False,
     ),
     Variant("flush-modes", "the flush mode changes while segments are recycled", "flushes", 0.15, _flush_modes),
+    Variant(
+        "last-page",
+        "the log's last page is damaged, and flush notes are torn",
+        "last page",
+        0.0,
+        _last_page_plan,
+        script=lambda cluster: LastPageFaults(cluster, cluster.clock.random("last page")).begin(),
+    ),
 )

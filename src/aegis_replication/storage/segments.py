@@ -25,7 +25,7 @@ from aegis_replication.log.layout import RECORDS_START as RECORDS_START
 from aegis_replication.log.layout import SEGMENT_BYTES as SEGMENT_BYTES
 from aegis_replication.storage.base import FORMAT_VERSION, Identity
 from aegis_replication.storage.files import Files, opened
-from aegis_replication.storage.records import checksum_seed, read_header
+from aegis_replication.storage.records import checksum_seed, is_cut_short, read_header
 from aegis_replication.storage.repair import Damage
 from aegis_replication.storage.snapshot_format import CHECKSUM, seal
 
@@ -208,8 +208,12 @@ class SegmentFiles:
 
     def _repair_header(self, segment: int, data: bytes, error: CorruptRecord, *, any_size: bool) -> None:
         """Note the right header in `damage` if the first record proves whose segment it is; else raise `error`."""
-        first = read_header(checksum_seed(self.identity.log_incarnation), segment, data, RECORDS_START)
-        if first is None or (len(data) != self.segment_bytes and not any_size):
+        seed = checksum_seed(self.identity.log_incarnation)
+        if read_header(seed, segment, data, RECORDS_START) is None:
+            raise error
+        # A torn flush note can destroy the header of a segment that was made with another `segment_bytes`.
+        has_other_size = len(data) != self.segment_bytes and not any_size
+        if has_other_size and (len(data) % RECORDS_START or is_cut_short(seed, segment, data)):
             raise error
         header = pack_segment_header(self.identity, segment, len(data))
         self.damage[segment] = Damage(error.path, 0, error.expected, error.found, is_whole=True, data=header)

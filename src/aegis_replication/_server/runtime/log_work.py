@@ -1,8 +1,8 @@
 """Writing and flushing a node's log without blocking the event loop.
 
 While the disk is quick, a write is flushed inline, within `LogWork.write`. Otherwise it is flushed in the background,
-by a helper process, and its end is reported later. Once the log is quiet, a mark record shows that the last batch was
-flushed.
+by a helper process, and its end is reported later. Within a heartbeat interval, a mark record and the flush note show
+that a batch was flushed.
 """
 
 import asyncio
@@ -57,6 +57,8 @@ class LogWork:
         self._last_write_at = self._now()
         # Whether the last record is a mark. A recovered log may end without one.
         self._is_mark_written = False
+        # When the oldest write that no flush note covers needs one, even if the log isn't quiet.
+        self._note_due_at = inf
         self._is_maintenance_scheduled = False
         self._gather_seconds = _MAINTENANCE_DELAY_SECONDS
         self._is_open = True
@@ -65,6 +67,7 @@ class LogWork:
         # What was written since that flush began. The next one covers it.
         self._unflushed_writes: list[LogWrite] = []
         if isinstance(storage, DirectoryStorage):
+            self._note_due_at = self._last_write_at + self._mark_delay_seconds
             storage.start_flush = self._flush_for_maintenance
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
@@ -81,6 +84,8 @@ class LogWork:
     def _write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage on behalf of the backlog. Return whether everything is flushed."""
         self._last_write_at = self._now()  # not the time of `write`: the writes may have waited for space since
+        if self._note_due_at == inf and isinstance(self._storage, DirectoryStorage) and not self._backlog:
+            self._note_due_at = self._last_write_at + self._mark_delay_seconds
         if self._flusher.is_inline and self._writes_being_flushed is None:
             self._storage.write(writes, durable=True)
             self._flusher.count_inline_flush((self._now() - self._last_write_at) * 1000.0)
@@ -127,6 +132,11 @@ class LogWork:
             self._on_failed(error)
             return
         flushed, self._writes_being_flushed = self._writes_being_flushed, None
+        try:
+            self._note_between_flushes(is_turn_next=bool(flushed))
+        except DiskFailed as failure:
+            self._on_failed(failure)
+            return
         if self._unflushed_writes:
             self._flush_in_background()
         if not self._is_maintenance_scheduled:
@@ -134,7 +144,22 @@ class LogWork:
         if flushed:
             self._on_flushed(flushed)
 
-    # --- when the log is quiet ---
+    # --- marks and flush notes ---
+
+    def _note_between_flushes(self, *, is_turn_next: bool) -> None:
+        """Write the flush note if it is due. Under load, the timer never finds a pause between background flushes."""
+        is_due = self._now() >= self._note_due_at
+        if self._unflushed_writes:
+            if is_due:  # a mark would claim that these writes are flushed, too
+                self._write_flush_note(durable=False)
+                self._note_due_at = self._now() + self._mark_delay_seconds
+        elif is_due or (self._note_due_at < inf and not is_turn_next):  # only a turn sets the timer
+            self._write_mark()
+
+    def _write_flush_note(self, *, durable: bool) -> None:
+        """Write the flush note, if the storage has one. Raises DiskFailed."""
+        if isinstance(self._storage, DirectoryStorage):
+            self._storage.write_flush_note(durable=durable)
 
     @property
     def mark_due_at(self) -> float:
@@ -143,8 +168,10 @@ class LogWork:
         While a background flush is running, no mark is due, however long that takes. A timer would fire again and again
         for nothing.
         """
-        if self._is_mark_written or self._writes_being_flushed is not None or self._backlog.queued_writes:
+        if self._is_mark_written or self._writes_being_flushed is not None:
             return inf
+        if self._note_due_at < inf or self._backlog.queued_writes:
+            return self._note_due_at
         return self._last_write_at + self._mark_delay_seconds
 
     @property
@@ -153,17 +180,22 @@ class LogWork:
         return self._flusher.waiting_seconds
 
     def mark_when_quiet(self) -> None:
-        """Write a mark record if the log has been quiet for long enough. Raises DiskFailed.
+        """Write a mark record if the log has been quiet for long enough, or a flush note is due. Raises DiskFailed.
 
         It shows a later process that the last batch was flushed.
         """
         if self._writes_being_flushed is None and self._now() >= self.mark_due_at:
-            self._is_mark_written = True
-            if not self._backlog.write_mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
-                self.schedule_maintenance()
-                self._report_free_space()
-            elif not self._flusher.is_inline:
-                self._flush_in_background()  # a slow disk must not block the event loop for a mark either
+            self._write_mark()
+
+    def _write_mark(self) -> None:
+        """Write and flush a mark and the flush note. Raises DiskFailed."""
+        self._is_mark_written, self._note_due_at = True, inf
+        if not self._backlog.write_mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
+            self._write_flush_note(durable=self._flusher.is_inline)
+            self.schedule_maintenance()
+            self._report_free_space()
+        if not self._flusher.is_inline:
+            self._flush_in_background()  # a slow disk must not block the event loop for a mark either
 
     def schedule_maintenance(self, delay_seconds: float = 0.0) -> None:
         """Schedule a step of maintenance after `delay_seconds`, unless one is scheduled already."""
@@ -191,7 +223,11 @@ class LogWork:
             return
         try:
             pause = _MAINTENANCE_PAUSE_SECONDS if self._storage.maintain() else 0.0
+            queued = len(self._backlog.queued_writes)
             flushed = [write for writes, is_durable in self._backlog.retry() if is_durable for write in writes]
+            if len(self._backlog.queued_writes) < queued:
+                self._is_mark_written = False
+                self._note_due_at = min(self._note_due_at, self._last_write_at + self._mark_delay_seconds)
             self._report_free_space()
         except BaseException as error:
             pass_failure(error, self._on_failed)
