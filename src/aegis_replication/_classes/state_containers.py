@@ -1,5 +1,6 @@
 """The replacement of decoded sets and dicts by those of `ordered_sets` and `local_times`, which methods get."""
 
+from collections import Counter, defaultdict
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -87,6 +88,33 @@ def has_derived_parts(value: Any) -> bool:
             parts += [getattr(part, name, None) for name in names]
         elif kind is list or kind is frozenset or isinstance(part, tuple):
             parts += part
+        elif not isinstance(part, Enum):
+            return True
+    return False
+
+
+def may_share_a_set(value: Any) -> bool:
+    """Return whether a decoded value has a set in two places, or an object that could hide a reference to one."""
+    parts, seen = [value], set[int]()
+    for part in parts:  # the list grows meanwhile
+        kind: Any = type(part)
+        if kind in _ATOMIC_TYPES:
+            continue
+        if (address := id(part)) in seen:  # lists, dicts and objects change in place, so they may be shared
+            if kind is set or kind is frozenset:
+                return True
+            if not isinstance(part, tuple):
+                continue
+        seen.add(address)
+        if kind is set or kind is list or kind is frozenset or isinstance(part, tuple):
+            parts += part
+        elif (names := _fields_without_other_slots(kind)) is not None:
+            attributes = getattr(part, "__dict__", {})
+            parts += attributes.values()
+            for name in names.difference(attributes):
+                parts.append(getattr(part, name, None))
+        elif kind in (dict, defaultdict, Counter):
+            parts += (*part, *part.values())
         elif not isinstance(part, Enum):
             return True
     return False

@@ -1,11 +1,12 @@
 """What a `__post_init__` derives from an object's fields refers to the values that methods get."""
 
+import builtins
 from dataclasses import dataclass
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._classes.shapes import StateCodec
+from aegis_replication._classes.shapes import CallCodec, StateCodec
 from tests.support.instance_lab import EffectNode
 
 
@@ -48,6 +49,42 @@ def test_second_reference_of_a_stored_object_is_its_set(kind):
     [team] = StateCodec(list[kind], {}).normalized([kind({"a"})])
 
     assert team.alias is team.admins
+
+
+@pytest.mark.parametrize("kind", [Team, TeamWithSlot, TeamError, TeamWithField])
+def test_argument_whose_set_arrives_sorted_keeps_its_second_reference(kind):
+    codec = CallCodec(kind)
+
+    team = codec.normalized(kind(set("abc")))
+
+    assert team.alias is team.admins
+    assert type(team.alias) is not set
+
+
+def test_argument_that_keeps_no_set_is_decoded_only_once():
+    built = []
+
+    @dataclass
+    class Post:
+        tags: set[str]
+
+        def __post_init__(self):
+            self.count, self.index = len(self.tags), dict.fromkeys(self.tags, self)
+            built.append(self)
+
+    post = Post({"a"})
+
+    assert [post, CallCodec(Post).normalized(post)] == built
+
+
+def test_loading_ignores_the_last_result_of_an_interactive_session(monkeypatch):
+    class Array:
+        def __eq__(self, other):
+            raise ValueError("ambiguous")
+
+    monkeypatch.setattr(builtins, "_", Array(), raising=False)
+
+    assert StateCodec(Team, {}).normalized(Team({"a"})).alias == {"a"}
 
 
 @dataclass(order=True)
