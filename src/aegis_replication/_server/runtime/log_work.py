@@ -92,6 +92,9 @@ class LogWork:
             return True
         self._storage.write(writes, durable=False)
         self._unflushed_writes.extend(writes)
+        is_note_near = self._note_due_at - self._last_write_at < self._mark_delay_seconds / 2
+        if is_note_near and self._writes_being_flushed is None:  # a flush of its own would delay the next write
+            self._add_note_to_next_flush()
         self._flush_in_background()
         return False
 
@@ -151,10 +154,14 @@ class LogWork:
         is_due = self._now() >= self._note_due_at
         if self._unflushed_writes:
             if is_due:  # a mark would claim that these writes are flushed, too
-                self._write_flush_note(durable=False)
-                self._note_due_at = self._now() + self._mark_delay_seconds
+                self._add_note_to_next_flush()
         elif is_due or (self._note_due_at < inf and not is_turn_next):  # only a turn sets the timer
             self._write_mark()
+
+    def _add_note_to_next_flush(self) -> None:
+        """Write the flush note without flushing it. The unflushed writes need another one. Raises DiskFailed."""
+        self._write_flush_note(durable=False)
+        self._note_due_at = self._now() + self._mark_delay_seconds
 
     def _write_flush_note(self, *, durable: bool) -> None:
         """Write the flush note, if the storage has one. Raises DiskFailed."""
