@@ -30,6 +30,7 @@ class Variant(NamedTuple):
     script: Callable[[Cluster], Callable[[], None] | None] = lambda _: None
     accepts_machine: bool = True  # False: only works on the in-memory key-value machine
     stacks: bool = False  # whether a seed may draw the variant on top of an earlier one
+    counted: tuple[str, ...] = ()  # its own faults, for the report
 
 
 def draw_variant(seed: int, plan: Plan, *, has_user_machine: bool) -> tuple[Variant | None, Plan]:
@@ -192,5 +193,6 @@ VARIANTS: Final = (
         0.0,
         _last_page_plan,
         script=lambda cluster: LastPageFaults(cluster, cluster.clock.random("last page")).begin(),
+        counted=("last_page_damaged", "flush_note_torn"),
     ),
 )

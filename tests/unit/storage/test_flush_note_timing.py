@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_replication._server.runtime.log_work import LogWork
-from aegis_replication.errors import CorruptRecord
+from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.storage.flush import Flusher
 from tests.support.storage_lab import Lab
 
@@ -58,3 +58,21 @@ async def test_notes_share_the_background_flushes_of_consecutive_writes(flush_ms
 
     assert flushes == 30
     assert any(lab.read(lab.segment_path(1))[512:524])
+
+
+async def test_flush_without_a_helper_succeeds_while_a_record_waits_for_space() -> None:
+    lab, loop = Lab(), asyncio.get_running_loop()
+    lab.start()
+    lab.storage.write([lab.append(1, 3)], durable=False)
+    lab.disk.full = lab.disk.full_in_place = True
+    with pytest.raises(DiskFull):
+        lab.storage.write([lab.append(3, 4)], durable=False)
+    ended = loop.create_future()
+
+    Flusher(lab.storage, loop, stall_ms=100.0).start(ended.set_result)
+    await asyncio.sleep(0)
+
+    assert ended.result() is None
+    lab.disk.full = lab.disk.full_in_place = False
+    lab.lose_power()
+    assert lab.start()[1].entries[:2] == list(lab.entries(1, 3))
