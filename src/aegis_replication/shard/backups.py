@@ -68,6 +68,7 @@ class Leading(msgspec.Struct, frozen=True, array_like=True):
 
     terms: dict[GroupId, Term]
     shards: tuple[GroupId, ...]  # all that its catalog names
+    halts: dict[GroupId, str] = {}  # why its replicas have halted, without the messages of exceptions
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -100,7 +101,9 @@ def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, .
     missing = sorted({shard for each in answers.values() for shard in each.shards} - leaders.keys())
     names = [f"shard {shard}" for shard in missing] + ([] if CATALOG_GROUP in leaders else ["the catalog"])
     if names:
-        raise Unavailable(f"no leader of {', '.join(names)} responds")
+        halts = {shard: why for each in answers.values() for shard, why in each.halts.items()}
+        cause = next((f": shard {shard} {halts[shard]}" for shard in missing if shard in halts), "")
+        raise Unavailable(f"no leader of {', '.join(names)} responds{cause}")
     return {at: tuple(group for group in sorted(leaders) if leaders[group] == at) for at in sorted({*leaders.values()})}
 
 

@@ -67,7 +67,7 @@ class MemberRow(msgspec.Struct, frozen=True):
     is_leader: bool
     match_index: int  # the last log entry that is surely on its disk
     lag_entries: int  # so many entries it doesn't have yet
-    is_level: bool  # whether it has caught up with the log
+    is_level: bool  # whether it has caught up with the log, and none of its replicas is replaying
     silent_ms: float | None  # time since the leader heard it last; None: never
     replaces: NodeId | None  # the voter whose place it will take; None: it takes nobody's
     priority: int  # how much it wants to lead
