@@ -63,6 +63,7 @@ class ShardBackup:
                 elif self._loop.time() >= give_up_at or self._exchange.is_closed:
                     raise Unavailable(
                         f"make a backup: {error}. Nothing was written: `aegis status` names the nodes that are missing"
+                        " and the replicas that have halted"
                     ) from None
             finally:
                 await attempt.release()
