@@ -43,6 +43,7 @@ class ShardBackup:
         self._loop = asyncio.get_running_loop()
         self._shards: set[GroupId] = set()  # that any node has named
         self._pause_ms = PAUSE_MS
+        self.obstacle = ""  # why the last attempt failed, until the leaders have frozen their states
 
     async def take(self, objects: ObjectBackup) -> BackupHead:
         """Write the file, and return its head. Raises Unavailable if the leaders can't be paused together."""
@@ -52,11 +53,13 @@ class ShardBackup:
             attempt = FrozenCopy(self._exchange, self._file, self._seconds, self._on_progress)
             try:
                 head = await self._freeze(attempt)
+                self.obstacle = ""
                 await attempt.copy(objects.describe(head))
                 break
             except Unusable:
                 raise
             except TRANSIENT_ERRORS as error:
+                self.obstacle = str(error)
                 # A node that was lost during a long copy, or one split after another, doesn't use up the time.
                 if head is not None or 0 < shards < len(self._shards):
                     give_up_at = self._loop.time() + self._seconds

@@ -1,0 +1,53 @@
+"""What callers learn from the replicas of an engine that replay their logs, or have halted."""
+
+import asyncio
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.rpc import replicas
+from aegis_replication._core.replica import replay
+from tests.support.storage_engines import Add, Controls, Count, Tally
+from tests.support.tally_clusters import cluster_of, until
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+
+async def test_node_with_a_replaying_shard_serves_no_read_and_is_not_level(tmp_path, monkeypatch):
+    monkeypatch.setattr(replay, "_BRIEF_MS", 0.0)
+    async with cluster_of(Tally, controls := Controls(), shards=1, directory=tmp_path) as cluster:
+        await cluster.client().call(Add(), key="a")
+        await cluster.stop("n3")
+        controls.held.add(("n3", "add"))
+        await cluster.start("n3")
+        await until(lambda: 2 in cluster.nodes["n3"].engine.replicas and cluster.nodes["n3"].replica(2).raft.leader)
+        address = cluster.nodes["n3"].status_report().client_address
+        monkeypatch.setattr(replicas.Replicas, "_choose", lambda *_: address)
+        db = cluster.client()
+
+        for options in {"replica": "any"}, {"max_staleness": 5.0}, {"consistency": "one"}:
+            assert await db.query(Count(), key="a", **options) == 1
+        await until(lambda: any(node.engine.manager._has_replaying_shard("n3") for node in cluster.nodes.values()))
+        assert not (await db.members()).find("n3").is_level
+
+
+async def test_callers_learn_which_shard_has_halted_but_not_the_message(tmp_path):
+    async with cluster_of(Tally, controls := Controls(), 1, shards=1) as cluster:
+        await (db := cluster.client()).call(Add(), key="a")
+        await db.query(Count(), key="a", replica="any")
+        tx = await aegis.TransactionCoordinator(db, timeout=0.4).begin()
+        await tx.execute_on_shard(2, Add())
+        controls.broken.add("add")
+        await asyncio.gather(db.call(Add(), key="a", timeout=0.1), return_exceptions=True)
+        await until(lambda: cluster.nodes["n1"].replica(2).halted)
+
+        errors = await asyncio.gather(
+            db.call(Add(), key="a", timeout=0.4),
+            db.query(Count(), key="a", replica="any", timeout=0.4),
+            db.backup(tmp_path / "backup", timeout=0.4),
+            tx.commit(),
+            return_exceptions=True,
+        )
+
+    for text in map(str, errors):
+        assert ("shard 2" in text, "raised RuntimeError" in text, "is broken" in text) == (True, True, False), text
