@@ -25,6 +25,7 @@ class History:
         self.digests: list[bytes | None] = []
         self.changes: list[int] = []  # the positions whose next command changes an answer
         self.compares_digests = False
+        self.queries_reading_now: list[Any] = []
 
     def record(self) -> None:
         """Apply the commands one by one to the first replica."""
@@ -59,7 +60,7 @@ class History:
         home = self.new_directory()
         engine = self._make(info := ReplicaInfo(home, home.name))
         engine.replica = info
-        with closing(Driver(engine)) as driver:
+        with closing(Driver(engine, self.queries_reading_now.append)) as driver:
             driver.open(directory or self.new_directory())
             yield driver
 
