@@ -21,6 +21,7 @@ groups:
             disks are full. An election takes less than a second, so this one isn't coming by itself: `aegis status` names
             the nodes that don't answer; start those. If a majority is gone for good, see "A lost majority" in
             docs/how-to/recovery.md. Group 0 is the catalog of shards: without its leader they go on, but none is repaired.
+            If `aegis status` shows that a storage engine has halted, correct the engine and restart its nodes.
 
       - alert: AegisNodeWithoutLeader
         expr: >-
@@ -66,8 +67,8 @@ groups:
           description: >-
             They carried out the same commands and hold another state: what clients read depends on who leads.
             `aegis status` names them and says what to do: mostly, stop the odd one, empty its directory, and let the
-            others fill it. If it comes again, a command of a replicated class depends on more than the state and its
-            arguments.
+            others fill it. If it comes again, a command of a replicated class or a storage engine depends on more than
+            the state and its arguments. Test an engine with `check_machine`.
 
       - alert: AegisReplicaStalled
         expr: max by (job, instance) (aegis_raft_stalled) == 1
@@ -79,6 +80,30 @@ groups:
           description: >-
             The command aegis status and the node's page /readyz name the last error, such as a lack of space or memory
             on the node or its leader. Stop no other node until it has caught up, because that may stop all writes.
+            If a storage engine has raised an exception, its replica has halted and won't resume by itself: correct the
+            engine or free its disk, and restart the node. See "Correct a halted replica" in docs/how-to/own-state.md.
+
+      - alert: AegisSnapshotsFail
+        expr: increase(aegis_snapshot_failures_total[1h]) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} has failed to save a snapshot within the last hour"
+          description: >-
+            Until one is saved, the Raft log grows, and a restart takes ever longer. The node's log has the cause: add
+            disk space, or correct the `checkpoint` method of your storage engine.
+
+      - alert: AegisEngineCheckpointFailed
+        expr: max by (job, instance) (aegis_engine_checkpoint_failed) == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }}: the last checkpoint of a storage engine has failed"
+          description: >-
+            Backups and new replicas need a checkpoint. `aegis status` names the shard and the error: make room for a
+            copy of the engine's files, or correct its `checkpoint` method. The alert ends with the replica's next
+            successful checkpoint, or with a restart of its node.
 
       - alert: AegisFollowerBehind
         expr: aegis_raft_peer_match_lag_entries > 10000
@@ -155,7 +180,7 @@ groups:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
           description: >-
             Reads and votes go on, and a leader lets another lead. With a majority of full disks no write is acknowledged.
-            Make room; nothing has to be started again.
+            Make room. Restart the node only if a write of its storage engine has failed, which `aegis status` shows.
 
       - alert: AegisRoomRunsOut
         expr: >-
@@ -168,7 +193,8 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of room left for more data ({{ $labels.resource }})"
           description: >-
             Once a majority has no room, writes that add data are refused, while reads and deletes go on. Delete data, or
-            add disk space or memory; `aegis status` says which is missing. Writes then resume by themselves.
+            add disk space or memory; `aegis status` says which is missing. Writes then resume by themselves. A storage
+            engine's commands are refused only if they declare `adds_data`. Others can fill the disk and halt the engine.
 
       - alert: AegisDiskNearlyFull
         expr: aegis_disk_free_bytes / aegis_disk_size_bytes < 0.1
@@ -179,7 +205,7 @@ groups:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of its disk is left"
           description: >-
             A snapshot needs room beside the one before it, and the log grows until it is saved: keep at least
-            aegis_disk_allocated_bytes free.
+            aegis_disk_allocated_bytes free. A storage engine also needs room for a copy of its files, even for a backup.
 
       - alert: AegisMemoryNearLimit
         expr: aegis_memory_used_bytes / aegis_memory_limit_bytes > 0.85

@@ -7,6 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.replica import commands
+from aegis_replication._server.node.metrics import node_metrics
 from tests.support.storage_engines import Add, Controls, Count, SqliteTally, Tally
 from tests.support.tally_clusters import cluster_of, follower_of, until
 
@@ -62,12 +63,27 @@ async def test_a_backup_leaves_a_stuck_leader_that_has_handed_over(tmp_path):
         db, node = cluster.client(), cluster.nodes[await cluster.wait_leader()]
         replica, slow, backup = await back_up_during_a_command(db, node, controls, tmp_path / "backup")
 
-        replica.raft.transfer_leadership(successor := await follower_of(cluster))
+        replica.raft.transfer(successor := await follower_of(cluster))
 
         assert (await backup).node == successor
         assert not replica.commands.planned_freezes
         controls.released.set()
         await slow
+
+
+async def test_a_metric_shows_a_failed_checkpoint_until_one_succeeds(tmp_path):
+    def failed():
+        return [each.value for each in node_metrics(node) if each.name == "aegis_engine_checkpoint_failed"]
+
+    async with cluster_of(Tally, controls := Controls(), 1) as cluster:
+        db, node, controls.broken = cluster.client(), cluster.nodes["n1"], {"copy"}
+        with pytest.raises(aegis.CommandFailed):
+            await db.backup(tmp_path / "backup")
+        assert failed() == [1]
+
+        controls.broken = set()
+        await db.backup(tmp_path / "backup")
+        assert failed() == [0]
 
 
 async def test_a_failed_backup_leaves_no_file(tmp_path, request):
