@@ -88,12 +88,15 @@ class EngineRun(ReplicationRun):
         super().__init__(seed, options, EngineSubject(EngineKind.of_seed(seed)))
 
 
-class _EngineShardSubject(OwnShardSubject):
+class EngineShardSubject(OwnShardSubject):
+    """The fallible machine of a shard as a storage engine."""
+
     def __init__(self, kind: EngineKind) -> None:
         super().__init__(TransactionLedger())
         self._kind = kind
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
+        """Return a machine that has no files yet."""
         on_loop = cast(DurableSessionMachine, super().make_machine(sessions_max, idle_ms))
         return self._kind.wrap(on_loop.own, sessions_max, idle_ms)
 
@@ -102,7 +105,7 @@ class _EngineShardCluster(OwnShardCluster):
     _extra_features = IS_THREADED
 
     def __init__(self, nodes: int, sharding: Sharding, **options: Any) -> None:
-        subject = _EngineShardSubject(EngineKind.of_seed(options["seed"]))
+        subject = EngineShardSubject(EngineKind.of_seed(options["seed"]))
         super().__init__(nodes, sharding, subject, **_draw_options(**options))
 
 

@@ -24,6 +24,8 @@ class SimulatedTasks:
     """A TaskRunner. Each task takes effect at one moment, with a random delay before it and another after it."""
 
     slow_share = 0.005  # of the delays
+    command_seconds = 0.0  # by which each batch of commands takes longer
+    is_batching = True  # whether a batch may hold several entries
 
     def __init__(
         self, loop: EventLoop, random: Random, checker: TaskChecker, answer: Callable[[list[MachineTaskDone]], None]
@@ -61,7 +63,8 @@ class SimulatedTasks:
             task, taken_ms = self._queues[group, lane].popleft()
             self._checker.on_started(task, beside)
             self._running[task] = self._loop.time()
-            self._loop.call_later(self._draw_seconds(task), self._run, task, taken_ms)
+            extra_seconds = self.command_seconds if task.purpose is Purpose.COMMAND else 0.0
+            self._loop.call_later(self._draw_seconds(task) + extra_seconds, self._run, task, taken_ms)
 
     def _draw_seconds(self, task: MachineTask) -> float:
         usual = 0.05 if task.lane == "copier" else 0.002
@@ -69,7 +72,7 @@ class SimulatedTasks:
 
     def _read_batch_clock(self) -> float:
         """Return a time that sometimes leaps, so that batches end early although tasks take no virtual time."""
-        if self._random.random() < _LEAPS_PER_SLOW_DELAY * self.slow_share:
+        if self._random.random() < _LEAPS_PER_SLOW_DELAY * self.slow_share or not self.is_batching:
             self._batch_clock_ms += 1000.0 * _SLOW_SECONDS_MAX
         return self._batch_clock_ms
 

@@ -6,12 +6,13 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard import backups as ask
 from aegis_replication.simulation.operator import Operator
 from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.state_machine.base import Machine
 
 FAULT_COUNTERS: Final = ("backup_taken", "backup_abandoned")
 
@@ -22,7 +23,8 @@ _Script: TypeAlias = Generator[Mapping[NodeId, ask.BackupRequest], dict[NodeId, 
 class ShardBackupClient(Operator):
     """Takes one backup after another, as `Client.backup` does. At times it is slow, or dies during the pause."""
 
-    def __init__(self, cluster: ShardedCluster) -> None:
+    def __init__(self, cluster: ShardedCluster, *, read_ms: float = 0.0) -> None:
+        """`read_ms` is how much longer than a period the client waits for a chunk."""
         cluster.add_operator()  # the first one has other work
         index = 900 + len(cluster.operators)
         super().__init__(index, CATALOG_GROUP, cluster.clock, lambda: cluster.nodes, cluster._send)
@@ -30,6 +32,8 @@ class ShardBackupClient(Operator):
         self._nodes_by_request: dict[int, NodeId] = {}  # by the number of the request
         self._answers: dict[NodeId, bytes] = {}
         self._script: _Script
+        self._read_ms = read_ms
+        self._expected: dict[GroupId, bytes] = {}  # the state that each part of the current attempt must hold
         self.until_ms = 0.0  # no attempt begins after this time
 
     def begin(self, duration_ms: float) -> None:
@@ -45,7 +49,8 @@ class ShardBackupClient(Operator):
             self._nodes_by_request[self._attempt_number] = node
             body = msgspec.msgpack.encode(request)
             self._send(self.site, node, wire.encode_request(wire.SHARD_BACKUP, self.group, self._attempt_number, body))
-        self._clock.after(self._cluster.period_ms, self._end_round, self._answers)
+        extra_ms = self._read_ms if any(isinstance(each, ask.Read) for each in requests.values()) else 0.0
+        self._clock.after(self._cluster.period_ms + extra_ms, self._end_round, self._answers)
 
     def receive(self, packet: bytes) -> None:
         """Take a node's reply."""
@@ -87,24 +92,40 @@ class ShardBackupClient(Operator):
             cluster.faults["backup_abandoned"] += 1
             return
         shards = [(node, part) for node, part in parts if part.group != CATALOG_GROUP]
-        applied = {part.group: cluster.watch.machines[part.group].last_checked_index for _, part in shards}
-        states = {part.group: self._read_replica_state(node, part.group) for node, part in shards}
+        committed = {part.group: len(cluster.watch.agreement[part.group].committed) for _, part in shards}
+        for node, part in shards:
+            self._expect(node, part)
         resumed = yield dict.fromkeys(leaders, ask.Resume(number))
         for node in leaders:
             _decode_answer(resumed, node, None)
         ask.check_coverage(part for _, part in parts)
         for node, part in shards:
-            if part.meta.index < applied[part.group]:
-                detail = f"shard {part.group} ends at {part.meta.id}, and had applied entry {applied[part.group]}"
+            if part.meta.index < committed[part.group]:
+                detail = f"shard {part.group} ends at {part.meta.id}, and had committed entry {committed[part.group]}"
                 raise InvariantBroken("a backup is of one moment", detail)
             state = b""
             while data := _decode_answer(
                 (yield {node: ask.Read(number, part.group, len(state))}), node, ask.Chunk
             ).data:
                 state += data
-            if state != states[part.group]:
-                raise InvariantBroken("a backup is of one moment", f"shard {part.group} changed while it was read")
+            if state != self._expected[part.group]:
+                detail = f"shard {part.group} isn't in its state after entry {part.meta.id}"
+                raise InvariantBroken("a backup is of one moment", detail)
         cluster.faults["backup_taken"] += 1
+
+    def _expect(self, leader: NodeId, part: ask.Part) -> None:
+        """Record the leader's state at the index of `part`. A storage engine may get there later."""
+
+        def follow(node: NodeId, index: LogIndex, machine: Machine) -> None:
+            """Record a state on the way to that index."""
+            if node == leader and index <= part.meta.index:
+                self._expected[part.group] = b"".join(machine.freeze())
+
+        cluster = self._cluster
+        self._expected[part.group] = self._read_replica_state(leader, part.group)
+        if (replica := cluster.hosts[leader].replica(part.group)).commands.tasks is not None:
+            cluster.watch.machines[part.group].on_state = follow
+            cluster.faults["backup_ahead_of_engine"] += replica.applied < part.meta.index
 
     def _read_replica_state(self, node: NodeId, shard: GroupId) -> bytes:
         """Return the state of a replica, all at once. Raises Unavailable if there is none."""
