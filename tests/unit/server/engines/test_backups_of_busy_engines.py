@@ -35,7 +35,7 @@ async def test_a_backup_of_a_lagging_engine_is_exact_at_its_index(kind, shards, 
     monkeypatch.setattr(commands, "_ENTRIES_IN_FLIGHT_MAX", 3)
     async with cluster_of(kind, controls := Controls(), 1, shards=shards) as cluster:
         db, node = cluster.client(), cluster.nodes["n1"]
-        await db.query(Count(), key="a")
+        await db.call(Add(), key="a")  # the first call takes two entries
         controls.held, replica = {"add"}, node.replica(max(node.engine.replicas))
         calls, log = [], replica.raft.log
         replica.commands._proposed_entries = Unnoticed()
@@ -55,7 +55,7 @@ async def test_a_backup_of_a_lagging_engine_is_exact_at_its_index(kind, shards, 
 
     await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new", node_id="r1")
     async with aegis.open(tmp_path / "new", cluster="new", node_id="r1", state_machine=kind) as db:
-        assert await db.query(Count(), key="a") == 2
+        assert await db.query(Count(), key="a") == 3
 
 
 async def test_a_backup_leaves_a_stuck_leader_that_has_handed_over(tmp_path):
