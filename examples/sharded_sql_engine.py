@@ -28,6 +28,10 @@ class TenantWrite(Command[list[Result]], frozen=True, tag=4):
     tenant: str
     statements: Sequence[Execute]
 
+    @property
+    def adds_data(self) -> bool:
+        return any(each.adds_data for each in self.statements)
+
 
 class TenantRead(Query[Rows], frozen=True, tag=5):
     """A query that only the tenant's shard accepts. Send it with `key=tenant`."""

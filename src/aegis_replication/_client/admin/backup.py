@@ -42,8 +42,8 @@ class BackupClient(ClientBase):
         * `on_progress` is called with the bytes copied so far and the total, which is an estimate until the last call.
         * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file gets its name when it is complete and verified. The nodes write nothing, and need no free space. If a
-        node is lost or a chunk is corrupt, the backup restarts automatically.
+        The file gets its name when it is complete and verified. The nodes need no free space, except for the
+        checkpoints of a storage engine. If a node is lost or a chunk is corrupt, the backup restarts automatically.
 
         A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
         for about one commit while the leaders freeze their states.

@@ -15,6 +15,7 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageEr
 from aegis_replication.storage.files import RealFiles
 
 _PIECE_BYTES: Final = 128 * 1024
+_HOLE: Final = bytes(_PIECE_BYTES)  # such a piece isn't written, so that a sparse file stays sparse
 _UNFLUSHED_BYTES_MAX: Final = 4 * 1024 * 1024  # flushing more at once would delay the flushes of the log
 
 
@@ -95,7 +96,10 @@ def unpack(listing: Listing, pieces: Iterator[bytes], directory: Path) -> Iterat
         with (directory / name).open("xb") as file:
             flushed = 0
             while file.tell() < size and (piece := next(pieces, b"")):
-                file.write(piece)
+                if piece == _HOLE:
+                    file.truncate(file.seek(len(piece), os.SEEK_CUR))
+                else:
+                    file.write(piece)
                 if file.tell() - flushed >= _UNFLUSHED_BYTES_MAX or file.tell() == size >= _PIECE_BYTES:
                     file.flush()
                     RealFiles().sync(file.fileno())

@@ -1,0 +1,53 @@
+"""Measures an engine's files for the event loop."""
+
+import threading
+import time
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from aegis_replication._server.storage_engines.directories import EngineDirectories, paths_below
+
+_INLINE_FILES_MAX: Final = 64
+_PAUSE_FACTOR: Final = 10  # the pause after a measurement in a thread, relative to its duration
+
+
+class DiskUsage:
+    """The space that an engine's state and its copies took at the last measurement."""
+
+    def __init__(self, directories: EngineDirectories) -> None:
+        self._directories = directories
+        self.live_bytes = self.copied_bytes = 0
+        self._has_many_files = False
+        self._thread: threading.Thread | None = None
+        self._due = 0.0
+
+    def refresh(self) -> None:
+        """Measure a few files at once, and many in a thread."""
+        if (self._thread is not None and self._thread.is_alive()) or time.monotonic() < self._due:
+            return
+        if not self._has_many_files:
+            self._count_files()
+        if self._has_many_files:
+            self._thread = threading.Thread(target=self._measure_many, name="aegis-machines", daemon=True)
+            with suppress(RuntimeError):  # the interpreter is exiting
+                self._thread.start()
+        else:
+            self._measure()
+
+    def _count_files(self) -> None:
+        """Note whether the files are too many for the event loop."""
+        with suppress(OSError):
+            self._has_many_files = any(islice(paths_below(self._directories.live.parent), _INLINE_FILES_MAX, None))
+
+    def _measure(self) -> None:
+        """Update the sizes, unless the files can't be listed."""
+        with suppress(OSError):
+            self.live_bytes, self.copied_bytes = self._directories.live_bytes(), self._directories.copied_bytes()
+
+    def _measure_many(self) -> None:
+        """Update the sizes, and set the time of the next measurement."""
+        began_at = time.monotonic()
+        self._measure()
+        self._count_files()
+        self._due = began_at + (1 + _PAUSE_FACTOR) * (time.monotonic() - began_at)

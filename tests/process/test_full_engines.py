@@ -1,0 +1,79 @@
+"""A storage engine that says which commands add data, on a small volume."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.storage_engine import StorageEngine, handles
+from tests.support.sql_engines import Execute, Select, SqlEngine
+
+pytestmark = pytest.mark.long
+
+
+class PlainSql(StorageEngine):
+    kind = "plain-sql"
+
+    def open(self, directory):
+        self.sql = SqlEngine()
+        self.sql.open(directory)
+        self.begin, self.commit = self.sql.begin, self.sql.commit
+
+    def checkpoint(self, directory):
+        return self.sql.checkpoint(directory)
+
+    def close(self):
+        self.sql.close()
+
+    @handles(Execute)
+    def execute(self, command):
+        return self.sql.execute(command)
+
+    @handles(Select)
+    def select(self, query):
+        return self.sql.select(query)
+
+
+@pytest.fixture
+def volume(tmp_path):
+    (path := tmp_path / "volume").mkdir()
+    command = ["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", path]
+    if sys.platform != "linux" or subprocess.run(command, capture_output=True, check=False).returncode:
+        pytest.skip("mounting a file system isn't allowed here")
+    yield path
+    subprocess.run(["umount", "--lazy", path], check=True)  # a thread may still be deleting a checkpoint
+
+
+async def fill(db, targets, insert):
+    """Insert until that is refused, and return the number of rows."""
+    for rows in range(1000):
+        try:
+            await db.call(insert, timeout=3, **targets[rows % len(targets)])
+        except aegis.DiskFull:
+            return rows
+    pytest.fail("no insert was refused")
+
+
+@pytest.mark.parametrize("shards", [None, 3])
+@pytest.mark.parametrize("engine", [PlainSql, SqlEngine])
+async def test_a_full_engine_is_restarted_read_backed_up_and_emptied_and_then_grows(engine, shards, volume, tmp_path):
+    insert = Execute("insert into blobs values (?)", [b"x" * 250_000])
+    async with aegis.open(volume / "data", state_machine=engine, shards=shards, timeout=30) as db:
+        targets = [{"shard": each.id} for each in await db.shard_map()] if shards else [{}]
+        for target in targets:
+            await db.call(Execute("create table blobs (v)"), **target)
+        rows = await fill(db, targets, insert)
+
+    async with aegis.open(volume / "data", state_machine=engine, shards=shards, timeout=30) as db:
+        rows += await fill(db, targets, insert)
+        print(f"full at {rows} rows, with {shutil.disk_usage(volume).free >> 20} MiB free")
+        assert sum([(await db.query(Select("select count(*) from blobs"), **each))[0][0] for each in targets]) == rows
+        await db.backup(tmp_path / "backup")
+        for target in targets:
+            await db.call(Execute("delete from blobs"), **target)
+
+        for number in range(rows // 3):
+            await db.call(insert, **targets[number % len(targets)])
+    assert rows > 30
