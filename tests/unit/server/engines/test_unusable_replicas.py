@@ -51,3 +51,17 @@ async def test_callers_learn_which_shard_has_halted_but_not_the_message(tmp_path
 
     for text in map(str, errors):
         assert ("shard 2" in text, "raised RuntimeError" in text, "is broken" in text) == (True, True, False), text
+
+
+async def test_client_with_only_the_address_of_a_replaying_node_reads_elsewhere(monkeypatch):
+    monkeypatch.setattr(replay, "_BRIEF_MS", 0.0)
+    async with cluster_of(Tally, controls := Controls()) as cluster:
+        await cluster.stop("n3")
+        await cluster.client().call(Add())
+        controls.held.add(("n3", "add"))
+        await cluster.start("n3")
+        await until(lambda: controls.calls["add"] == 3)
+        db = cluster.client()
+        del db._exchange.endpoints[:2]
+
+        assert await db.query(Count(), replica="any") == 1
