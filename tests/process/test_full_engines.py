@@ -56,8 +56,15 @@ async def fill(db, targets, insert):
     pytest.fail("no insert was refused")
 
 
-@pytest.mark.parametrize("shards", [None, 3])
-@pytest.mark.parametrize("engine", [PlainSql, SqlEngine])
+@pytest.mark.parametrize(
+    ("engine", "shards"),
+    [
+        (PlainSql, None),
+        (SqlEngine, 3),
+        pytest.param(PlainSql, 3, marks=pytest.mark.variant),
+        pytest.param(SqlEngine, None, marks=pytest.mark.variant),
+    ],
+)
 async def test_a_full_engine_is_restarted_read_backed_up_and_emptied_and_then_grows(engine, shards, volume, tmp_path):
     insert = Execute("insert into blobs values (?)", [b"x" * 250_000])
     async with aegis.open(volume / "data", state_machine=engine, shards=shards, timeout=30) as db:
