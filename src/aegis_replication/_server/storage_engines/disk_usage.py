@@ -9,7 +9,7 @@ from typing import Final
 from aegis_replication._server.storage_engines.directories import EngineDirectories, paths_below
 
 _INLINE_FILES_MAX: Final = 64
-_PAUSE_FACTOR: Final = 10  # the pause after a measurement in a thread, relative to its duration
+_PAUSE_FACTOR: Final = 10  # the pause after a measurement in a thread, relative to its CPU time
 
 
 class DiskUsage:
@@ -47,7 +47,7 @@ class DiskUsage:
 
     def _measure_many(self) -> None:
         """Update the sizes, and set the time of the next measurement."""
-        began_at = time.monotonic()
+        cpu_seconds = time.thread_time()  # the duration would grow with the load, just when the files grow fastest
         self._measure()
         self._count_files()
-        self._due = began_at + (1 + _PAUSE_FACTOR) * (time.monotonic() - began_at)
+        self._due = time.monotonic() + _PAUSE_FACTOR * (time.thread_time() - cpu_seconds)
