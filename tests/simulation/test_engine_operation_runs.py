@@ -12,3 +12,13 @@ def test_each_episode_keeps_the_invariants(seed: int, fault: str) -> None:
 
     assert report.is_good, "\n\n".join(map(str, report.failures))
     assert report.faults[fault]
+
+
+@pytest.mark.long
+def test_final_states_are_compared_after_the_followers_tasks_have_ended() -> None:
+    assert not run(3102928, scenario="engine-operations").failures
+
+
+@pytest.mark.long
+def test_a_crashed_leaders_last_heartbeat_does_not_delay_the_election() -> None:
+    assert not run(3103077, scenario="engine-operations").failures

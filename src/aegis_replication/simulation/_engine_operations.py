@@ -81,6 +81,8 @@ class _Cluster(OwnShardCluster):
         self.hosts[node].process.tasks.slow_share = 0.0
 
     def _deliver(self, source: str, target: str, packet: bytes) -> None:
+        if source in self.hosts and not self.hosts[source].is_up:
+            return  # a heartbeat after its connection's end would delay the election by an engine's long timeout
         if target.startswith("#"):
             _, status, body = wire.decode_reply(packet[4:])
             if status == wire.NOT_LEADER:
@@ -122,6 +124,7 @@ class EngineOperationsRun(Run):
         """Check that each shard takes writes, and check the states and the history."""
         for shard in self._shards:
             self._write(shard, "after healing")
+        self.cluster.recover()  # an engine is ahead of its replica's applied index until its task has answered
         self.cluster.check()
 
     def _replay(self) -> None:
