@@ -75,8 +75,7 @@ async def main(endpoints: str, nodes: dict[str, subprocess.Popen[bytes]]) -> Non
 
     async with aegis.connect(endpoints, timeout=60) as db:
         shards = [shard.id for shard in (await Cluster(db).wait_at_rest(timeout=60)).shards]
-        for shard in shards:
-            await db.call(Create("characters", {"code": "bigint", "name": "text", "category": "text"}), shard=shard)
+        await db.call_all(Create("characters", {"code": "bigint", "name": "text", "category": "text"}))
 
         print(f"loading {len(rows):,} characters of Unicode {unicodedata.unidata_version} into {len(shards)} shards")
         for number, first in enumerate(range(0, len(rows), BATCH_ROWS)):

@@ -64,9 +64,7 @@ def tenants(replica: aegis.ReplicaInfo) -> TenantsMachine:
 async def main() -> None:
     async with aegis.LocalCluster(3, shards=4, state_machine=aegis.PerReplica(tenants)) as cluster:
         db = cluster.client()
-        shards = [shard.id for shard in await db.shard_map() or ()]
-        for shard in shards:
-            await db.call(Execute("create table if not exists orders (tenant text, amount integer)"), shard=shard)
+        await db.call_all(Execute("create table if not exists orders (tenant text, amount integer)"))
 
         for amount, tenant in enumerate(["ada", "bob", "cyd", "dan", "eve", "fay"], start=1):
             await db.call(ForTenant(tenant, Execute("insert into orders values (?, ?)", [tenant, amount])), key=tenant)
@@ -79,7 +77,7 @@ async def main() -> None:
             print("refused:", error)
 
         total = Execute("select coalesce(sum(amount), 0) from orders")
-        answers = await asyncio.gather(*(db.query(total, shard=shard) for shard in shards))
+        answers = await db.query_all(total)
         print("sum of all shards:", sum(answer["rows"][0][0] for answer in answers))
 
 

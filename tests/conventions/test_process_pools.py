@@ -10,6 +10,7 @@ import pytest
 from aegis_replication import Index, errors
 from aegis_replication.crdt import BoundedCounter
 from aegis_replication.partition import HashStrategy, RangeStrategy, TimeStrategy
+from aegis_replication.shard.map import Shard
 
 MADE = [
     errors.Compacted("too old", 7),
@@ -27,7 +28,9 @@ MADE = [
     errors.NotEnoughNodes("add", "quorum", ("n2",), "timed out", is_read=False),
     errors.NotEverywhere("put b'k'", ("n3",), "no answer in time"),
     errors.NotLeader(1, "n2", "127.0.0.1:7480"),
+    errors.NotYet(),
     errors.OutcomeUnknown("a put", "the leader is gone"),
+    errors.PartlyApplied("Migrate", {Shard(2): 1}, {Shard(3): errors.Unavailable("no leader")}, {}),
     errors.PrepareRefused("orders", "a statement has failed"),
     errors.SpreadNotMet(()),
     errors.TransactionEnded("committed"),

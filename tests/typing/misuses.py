@@ -93,6 +93,7 @@ async def machines(db: aegis.Client, blocking: sync.Client) -> None:
     print(db.machine(Inventory).available("cup") + 1)  # wrong
     len(await db.call(Inventory.receive, "cup"))  # wrong
     await db.call(print)  # wrong
+    await db.call_all(Inventory.receive)  # wrong
     db.machine(Order)  # wrong
     blocking.machine(Inventory).recieve("cup")  # wrong
     blocking.instance(Inventory, "north").receive(1)  # wrong
