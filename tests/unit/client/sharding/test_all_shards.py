@@ -20,11 +20,11 @@ DOWN, REFUSED = errors.Unavailable("try again"), errors.CommandFailed("Refused",
 LOST, UNREADABLE = errors.OutcomeUnknown("Bump", "timed out"), errors.UnreadableResult("Bump", "?", is_applied=True)
 
 
-class Bump(Command[tuple[int, int]]):
-    refused_by: int | None = None
+class Bump(Command[tuple[int | None, int]]):
+    refused_by: int = -1
 
 
-class Count(Query[tuple[int, int]]):
+class Count(Query[tuple[int | None, int]]):
     pass
 
 
@@ -69,7 +69,7 @@ def write(left, right, after_split=None):
 async def test_each_shard_returns_one_typed_result(options):
     async with aegis.open(state_machine=Counter, **options) as db:
         results = await db.call_all(Bump())
-        ids = [each.id for each in await db.shard_map()] if options else [1]
+        ids = [each.id for each in await db.shard_map()] if options else [None]
         assert results == await db.query_all(Count()) == [(shard, 1) for shard in ids]
 
 
