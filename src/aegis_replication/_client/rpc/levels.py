@@ -12,7 +12,7 @@ from aegis_replication._client.arguments import ANY, LEADER, STALENESS_SECONDS_M
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import MemberList
-from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere
+from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere, NotYet
 
 ONE: Final = "one"
 QUORUM: Final = "quorum"
@@ -138,6 +138,6 @@ def _has_failed(read: "asyncio.Future[bytes]") -> bool:
         read.result()
     except ShardSplit:
         raise
-    except AegisError:
-        return True
+    except AegisError as error:
+        return not isinstance(error, NotYet)  # that voter has caught up, and has run the query on a later state
     return False
