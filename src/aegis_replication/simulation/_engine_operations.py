@@ -116,6 +116,9 @@ class EngineOperationsRun(Run):
     def heal(self) -> None:
         """Make all commands fast, start all nodes, and wait until the cluster is at rest."""
         self.cluster.watch.replay_ends.clear()
+        for client in self.cluster.clients.values():
+            if client.pending and not client.stopped:  # it is pinned to a node that may never lead again
+                client.crash()
         for host in running(self.cluster.hosts):
             host.process.tasks.command_seconds, host.process.tasks.is_batching = 0.0, True
         self.cluster.recover()
