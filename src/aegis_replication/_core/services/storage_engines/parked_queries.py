@@ -29,7 +29,7 @@ from aegis_replication.state_machine.message import OwnCall
 PARKED_MAX: Final = 10_000
 PARKED_BYTES_MAX: Final = 4 * 1024 * 1024
 
-_SHARE: Final = 0.05  # of one thread's time, for reruns that raise NotYet again
+_SHARE: Final = 0.03  # of one thread's time, for reruns that raise NotYet again
 _BURST_MS: Final = 500.0  # of unused time, whose share may be taken at once
 _QUERIES_PER_TASK: Final = 256
 
