@@ -1,7 +1,7 @@
 """The scenarios "engine" and "engine-shards": the usual faults, with machines that run as tasks."""
 
 from random import Random
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.peer_info import IS_THREADED
@@ -16,7 +16,11 @@ from aegis_replication.simulation.shards.own_machines import OwnShardCluster, Ow
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import DurableCommandMachine, Machine
+from aegis_replication.state_machine.commands import Batch, CompareAndSet, Delete, DeleteRange, Increment, Put, Take
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+
+WORKLOAD_COMMANDS: Final = (Batch, CompareAndSet, Delete, DeleteRange, Increment, Put, Take)
+"""The commands that simulated clients send. Each further type that an own machine handles slows every start."""
 
 
 class _PlainMachine(ThreadedMachine):

@@ -25,6 +25,7 @@ class SimulatedTasks:
 
     slow_share = 0.005  # of the delays
     command_seconds = 0.0  # by which each batch of commands takes longer
+    reader_seconds = 0.0  # for which each task of a reader goes on after it has read the state
     is_batching = True  # whether a batch may hold several entries
 
     def __init__(
@@ -44,6 +45,11 @@ class SimulatedTasks:
             yield
         finally:
             self._held = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no task runs."""
+        return not self._running
 
     def stuck(self) -> dict[GroupId, str]:
         """Return the groups whose writer is stuck, each with the purpose of its task."""
@@ -89,7 +95,8 @@ class SimulatedTasks:
         except Exception as error:
             event = MachineTaskDone(task.group, task, taken_ms, error=error)
         self._checker.after_run(event)
-        self._loop.call_later(self._draw_seconds(task), self._end, event)
+        extra_seconds = self.reader_seconds if task.threads[0] == "reader" else 0.0
+        self._loop.call_later(self._draw_seconds(task) + extra_seconds, self._end, event)
 
     def _end(self, event: MachineTaskDone) -> None:
         self._running.pop(task := event.task)
