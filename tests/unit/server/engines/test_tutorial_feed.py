@@ -70,7 +70,7 @@ def test_expiry_is_delivered_and_only_a_trimmed_cursor_is_refused(page, history)
         assert [change[2:] for change in changes] == [("c", "url"), ("a", None), ("b", None)]
         with pytest.raises(aegis.CommandFailed, match="CursorLost"):
             read(page.ChangesAfter(trimmed))
-        with pytest.raises(page.NotYet):
+        with pytest.raises(aegis.NotYet):
             read(page.ChangesAfter(last))
 
 
@@ -88,3 +88,11 @@ def test_two_copies_that_divide_the_keys_continue_one_cursor(page, history):
             delivered += half.engine.changes_after(page.ChangesAfter(cursor))[0]
 
     assert sorted(change[2] for change in delivered) == [*"bcdefgh"]
+
+
+def test_forgetting_an_unknown_name_is_no_change(page, history):
+    with history.replica() as replica:
+        replica.run(0, [page.Forget("a")])
+
+        with pytest.raises(aegis.NotYet):
+            replica.engine.changes_after(page.ChangesAfter(None))
