@@ -96,3 +96,12 @@ def test_forgetting_an_unknown_name_is_no_change(page, history):
 
         with pytest.raises(aegis.NotYet):
             replica.engine.changes_after(page.ChangesAfter(None))
+
+
+async def test_data_of_the_engine_without_a_feed_is_refused(page, tmp_path):
+    async with aegis.open(tmp_path, state_machine=page.Links) as db:
+        await db.call(page.Shorten("a", "url"))
+
+    with pytest.raises(aegis.AegisError, match="live-links"):
+        async with aegis.open(tmp_path, state_machine=page.LiveLinks):
+            pass
