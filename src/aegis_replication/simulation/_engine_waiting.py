@@ -83,7 +83,8 @@ class _Cluster(EngineCluster):
     watch: WaitingChecker
 
     def __init__(self, nodes: int, **options: Any) -> None:
-        super().__init__(nodes, **options | {"lease": bool(options["seed"] & 4)})
+        options["lease"] = bool(options["seed"] & 4)
+        super().__init__(nodes, **options)
         self._random, self._numbers = self.clock.random("polls"), count(1)
 
     def start(self, node: NodeId) -> None:

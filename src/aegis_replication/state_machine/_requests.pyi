@@ -6,6 +6,9 @@ import msgspec
 
 _R = TypeVar("_R")
 
+MAY_WAIT: bytes
+HOLD_SECONDS: float
+
 @dataclass_transform(field_specifiers=(msgspec.field,))
 class _Meta(msgspec.StructMeta): ...
 
