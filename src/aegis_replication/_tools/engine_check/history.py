@@ -9,6 +9,7 @@ from typing import Any
 
 from aegis_replication._tools.engine_check.driver import Driver, Outcome, blaming, require
 from aegis_replication.config.per_replica import ReplicaInfo
+from aegis_replication.shard.map import Strategy
 from aegis_replication.storage_engine import StorageEngine
 
 
@@ -16,8 +17,14 @@ class History:
     """The expected outcomes and states. A position is a number of applied commands, from 0 to `end`."""
 
     def __init__(
-        self, make: Callable[[ReplicaInfo], StorageEngine], root: Path, commands: Sequence[Any], queries: Sequence[Any]
+        self,
+        make: Callable[[ReplicaInfo], StorageEngine],
+        root: Path,
+        commands: Sequence[Any],
+        queries: Sequence[Any],
+        strategy: Strategy = "hash",
     ) -> None:
+        self.strategy = strategy
         self._make, self._root, self._numbers = make, root, count(1)
         self.commands, self.queries, self.end = commands, queries, len(commands)
         self.outcomes: list[Outcome] = []
@@ -58,7 +65,7 @@ class History:
     def replica(self, directory: Path | None = None) -> Iterator[Driver]:
         """Open a new engine of a new node on `directory`, or on an empty one."""
         home = self.new_directory()
-        engine = self._make(info := ReplicaInfo(home, home.name))
+        engine = self._make(info := ReplicaInfo(home, home.name, strategy=self.strategy))
         engine.replica = info
         with closing(Driver(engine, self.queries_reading_now.append)) as driver:
             driver.open(directory or self.new_directory())
@@ -79,7 +86,7 @@ class History:
         """Raise Mistake unless the commands from `position` on have ended as on the first replica."""
         for number, found in enumerate(outcomes, position):
             expected = self.outcomes[number]
-            require(found.matches(expected), _contrast(self.commands[number], found, expected))
+            require(found.matches(expected), contrast(self.commands[number], found, expected))
 
     def expect(self, driver: Driver, position: int) -> None:
         """Raise Mistake unless an engine has the state of `position`."""
@@ -93,7 +100,7 @@ class History:
         """Describe the first answer that differs from that at `position`, or return ""."""
         for query, found, expected in zip(self.queries, answers, self.answers[position], strict=True):
             if not found.matches(expected):
-                return _contrast(query, found, expected)
+                return contrast(query, found, expected)
         return ""
 
     def sample_changes(self) -> list[int]:
@@ -103,6 +110,6 @@ class History:
         return sorted({*first.values(), *last.values()})
 
 
-def _contrast(request: Any, found: Outcome, expected: Outcome) -> str:
+def contrast(request: Any, found: Outcome, expected: Outcome) -> str:
     """Describe an unexpected outcome."""
     return f"{request!r:.200} {found} (expected: {expected})"
