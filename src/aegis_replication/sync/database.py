@@ -164,7 +164,7 @@ def open(
     * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
       all nodes.
     * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
-      `PerReplica(factory)`. Only the last two can have `shards`: a fixed number, by hash.
+      `PerReplica(factory)`. Only the last two can have `shards`, which split only if the engine is `Splittable`.
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
     * `own_thread=True`: run the node on an event loop in a separate thread. Otherwise, blocking your loop for longer

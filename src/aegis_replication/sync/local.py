@@ -45,7 +45,7 @@ class LocalCluster(GeneratedTwin):
     * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
       all nodes.
     * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
-      `PerReplica(factory)`. Only the last two can have `shards`: a fixed number, by hash.
+      `PerReplica(factory)`. Only the last two can have `shards`, which split only if the engine is `Splittable`.
     * `shards`: spread the keys over this many Raft groups, or pass "auto" or `Sharding(...)`. The nodes are on the
       hosts h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
