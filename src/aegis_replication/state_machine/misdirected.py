@@ -6,10 +6,12 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication.errors import UNDECODABLE
-from aegis_replication.state_machine.message import OwnCall
+from aegis_replication.state_machine.message import KeyedCall, OwnCall, ShardCall
 
 KEYS_AND_VALUES: Final = "key-value"
 """The kind of the machine that holds keys and values."""
+
+_ENVELOPE_TAGS: Final = tuple(each.__struct_config__.tag for each in (OwnCall, KeyedCall, ShardCall))
 
 
 def explain_own_machine(kind: str) -> str:
@@ -41,7 +43,7 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
         return explain_no_own_machine(kind)
     if tag in [each.__struct_config__.tag for each in known]:
         return ""
-    if tag == OwnCall.__struct_config__.tag:
+    if tag in _ENVELOPE_TAGS:
         return explain_no_own_machine(kind)
     if kind == KEYS_AND_VALUES:
         if not isinstance(tag, str):
@@ -64,7 +66,7 @@ def _holds_own_calls(asked: bytes) -> bool:
     """Return whether an encoded message is a Batch of OwnCalls, or the Prepare or Commit of one."""
     match msgspec.msgpack.decode(asked):
         case [_, [[tag, _], *_], *_] | [_, bytes(), [_, [[tag, _], *_], *_], *_]:
-            return bool(tag == OwnCall.__struct_config__.tag)
+            return tag in _ENVELOPE_TAGS
     return False
 
 
