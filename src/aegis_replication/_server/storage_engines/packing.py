@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication._core.transactions.engine_steps import STORED_NAME
+from aegis_replication._core.transactions.engine_steps import RANGE_NAME, STORED_NAME
 from aegis_replication._server.storage_engines.directories import paths_below
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageError
 from aegis_replication.storage.files import RealFiles
@@ -67,7 +67,7 @@ def holds_other_state(pieces: Iterator[bytes]) -> bool:
         for head in islice(pieces, 1):
             *_, session_pieces = msgspec.msgpack.decode(head, type=tuple[str, int, int, int])
             for piece in islice(pieces, session_pieces, session_pieces + 1):
-                if not piece.startswith(STORED_NAME):
+                if not piece.startswith((RANGE_NAME, STORED_NAME)):
                     msgspec.msgpack.decode(piece, type=Listing)
     except UNDECODABLE:
         return True

@@ -24,7 +24,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication.errors import NotYet
 from aegis_replication.state_machine._requests import HOLD_SECONDS, MAY_WAIT
 from aegis_replication.state_machine.base import FAILED, Failure
-from aegis_replication.state_machine.message import OwnCall
+from aegis_replication.state_machine.own import ENVELOPE_PREFIXES
 
 PARKED_MAX: Final = 10_000
 PARKED_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -33,7 +33,7 @@ _SHARE: Final = 0.03  # of one thread's time, for reruns that raise NotYet again
 _BURST_MS: Final = 500.0  # of unused time, whose share may be taken at once
 _QUERIES_PER_TASK: Final = 256
 
-_POLL_PREFIX: Final = msgspec.msgpack.encode(OwnCall(msgspec.Raw(MAY_WAIT)))
+_POLL_PREFIX: Final = tuple(envelope + MAY_WAIT for envelope in ENVELOPE_PREFIXES)  # any one of these
 _NOT_YET_PREFIX: Final = msgspec.msgpack.encode((NotYet._KIND, ""))[:-1]
 _DROPPED: Final = Failure(wire.DROPPED, "the query couldn't run again: send it again")
 
