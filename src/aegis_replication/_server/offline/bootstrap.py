@@ -15,7 +15,15 @@ from aegis_replication._core.consensus.configuration import (
 )
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.shard.catalog import CATALOG_VOTERS, FIRST_SHARD, Catalog, CatalogNode, Placement, Sharding
+from aegis_replication.shard.catalog import (
+    CATALOG_VOTERS,
+    FIRST_ENTRY,
+    FIRST_SHARD,
+    Catalog,
+    CatalogNode,
+    Placement,
+    Sharding,
+)
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.snapshots import FileSnapshots
@@ -32,6 +40,13 @@ class ShardBootstrap(msgspec.Struct):
         """Place a shard on its voters, and return the meta with which each of them saves the state of `meta`."""
         self.placements[shard.id] = Placement(shard, (), version).settled_at(meta.id)
         return with_configuration(meta, replace(self._configuration(meta, shard.voters), placement=version))
+
+    def add_child(self, shard: Shard, parent: GroupId) -> None:
+        """Place a shard without a state on its voters, which copy that from their frozen replicas of `parent`."""
+        voters = tuple(sorted(shard.voters))
+        self.placements[shard.id] = Placement(
+            shard, voters, settled_voters=voters, committed=FIRST_ENTRY, parent=parent
+        )
 
     def catalog(
         self, machine: Any, meta: SnapshotMeta, note: Intervention, addresses: Mapping[NodeId, str]
