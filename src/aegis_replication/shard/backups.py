@@ -77,7 +77,9 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     group: GroupId
     meta: SnapshotMeta
     size_bytes: int  # an estimate
-    generations: dict[GroupId, int]  # of a shard: its own, which says what range it holds; of the catalog: all
+    # Of a shard: its own, which says what range it holds. Of the catalog: all. Without shards, only a Splittable engine
+    # has a generation.
+    generations: dict[GroupId, int]
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):

@@ -25,3 +25,4 @@ class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     shards: int = 0  # how many follow the catalog, which `node`, `group`, `term` and `index` are about; 0: no shards
     has_objects: bool = False  # whether a snapshot of the CRDT objects comes last
     objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
+    is_splittable: bool = False  # whether it holds a Splittable engine without shards, which a restore can shard
