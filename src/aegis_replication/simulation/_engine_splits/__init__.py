@@ -1,0 +1,1 @@
+"""The scenario "engine-splits": the shards of a storage engine split under faults."""
