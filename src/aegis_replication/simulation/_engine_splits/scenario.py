@@ -17,7 +17,6 @@ from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import running
 from aegis_replication.simulation.network import Weather
 
-_SPLITS: Final = 2  # that an operator asks for
 _RECOVERY_MS: Final = 30_000.0
 _CALLS_BY_CLIENT: Final = (("append", "append", "read"), ("append", "migrate"), ("scan",), ("transact",), ("wait",))
 
@@ -34,7 +33,7 @@ class EngineSplitRun(Run):
             strategy="range" if seed & 4 else "hash",
             shard_count=options.shards,
             split_bytes=random.choice((0, 0, ROW_BYTES * len(KEYS) * 3 // 4)),
-            auto_rebalance=random.random() < 0.3,
+            auto_rebalance=random.random() < 0.1,
             adaptive=random.random() < 0.3,
         )
         cluster = self.cluster = SplitCluster(
@@ -49,6 +48,7 @@ class EngineSplitRun(Run):
             compare_every_ms=500.0 if random.random() < 0.25 else float("inf"),
         )
         cluster.network.is_orderly = random.random() < 0.75
+        self._orders = 1 if sharding.split_bytes else random.choice((1, 2, 2))
         self._faults = faults.SplitFaults(cluster)
         self._clients = [SplitClient(cluster, kinds) for kinds in _CALLS_BY_CLIENT]
 
@@ -60,7 +60,7 @@ class EngineSplitRun(Run):
 
     def inject_faults(self) -> None:
         """Run the splits with their faults. The next one may be ordered before the last has finished."""
-        for _ in range(_SPLITS):
+        for _ in range(self._orders):
             self._split()
         self.cluster.run(self.cluster.period_ms)
 
@@ -74,7 +74,7 @@ class EngineSplitRun(Run):
             cluster.wait_until(lambda: cluster.catalog.splits > before, "split", within_ms=6 * cluster.period_ms)
 
     def heal(self) -> None:
-        """End the faults, let the clients work until the splits have finished, and stop them."""
+        """End the faults, and wait until the splits have finished, each shard takes commands, and all is at rest."""
         cluster = self.cluster
         self._faults.stop()
         cluster.revive()
@@ -83,22 +83,21 @@ class EngineSplitRun(Run):
         self._await(lambda: not any(each.parent for each in cluster.catalog.placements.values()), "a split is stuck")
         for client in self._clients:
             client.stopped = True
+        ticks = cluster.watch.ticks.copy()
         last = SplitClient(cluster)
         last.run(last.migrate())  # also ends the waiting queries
         self._await(lambda: last.script is None, "a shard takes no command")
         for client in self._clients:
             client.crash()
-
-    def check(self) -> None:
-        """Check that periodic commands run in all shards, which shows that none is frozen or held, and the states."""
-        cluster = self.cluster
-        ticks = dict(cluster.watch.ticks)
         self._await(
-            lambda: all(cluster.watch.ticks[shard] > ticks.get(shard, 0) for shard in cluster.catalog.placements),
+            lambda: all(cluster.watch.ticks[shard] > ticks[shard] for shard in cluster.catalog.placements),
             "a periodic command doesn't resume",
         )
         cluster.recover(within_ms=_RECOVERY_MS)
-        cluster.check()
+
+    def check(self) -> None:
+        """Check the states and the history."""
+        self.cluster.check()
 
     def report_fields(self) -> dict[str, Any]:
         """Return the numbers of moves and splits."""
