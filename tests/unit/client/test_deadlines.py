@@ -129,6 +129,7 @@ PER_STEP = {"Client.export_crdts", "Client.import_crdts", "Client.recover_resour
 COORDINATION = {  # see test_coordination_model.py
     *("Client.lock", "Client.semaphore", "Client.watch", "Client.mirror", "Collection.watch", "Collection.mirror")
 }
+OWN_MACHINES = {"Client.call_all", "Client.query_all"}  # see sharding/test_all_shards.py
 TRANSACTION = f"2-{'00' * SESSION_BYTES}-1"
 
 
@@ -381,4 +382,5 @@ def test_every_method_with_a_timeout_is_covered_by_these_tests() -> None:
         for name, method in inspect.getmembers(cls, inspect.isfunction)
         if not name.startswith("_") and {"timeout", "options"} & inspect.signature(method).parameters.keys()
     }
-    assert methods == {name.split()[0] for name in READS | WRITES | CHANGES} | PER_PAGE | PER_STEP | COORDINATION
+    elsewhere = PER_PAGE | PER_STEP | COORDINATION | OWN_MACHINES
+    assert methods == {name.split()[0] for name in READS | WRITES | CHANGES} | elsewhere
