@@ -13,6 +13,10 @@ from aegis_replication._client.sharding.all_shards import write_all
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.storage_engine import Command, Query, StorageEngine, handles
+from tests.support.storage_engines import Add, Controls, Tally
+from tests.support.storage_engines import Count as Total
+from tests.support.tally_clusters import cluster_of
+from tests.support.timeouts import timeout_error
 from tests.support.virtual_time import run
 
 LEFT, RIGHT = Shard(3, start=b"", end=b"m"), Shard(2, start=b"m")
@@ -84,6 +88,24 @@ async def test_partly_applied_command_can_be_completed():
         assert await db.query_all(Count()) == [(first.id, 1), (second.id, 1)]
 
 
+@pytest.mark.parametrize(
+    ("method", "asked", "kind"),
+    [("query_all", Total(), aegis.DeadlineExceeded), ("call_all", Add(), aegis.OutcomeUnknown)],
+)
+async def test_timeout_ends_the_wait_for_a_silent_shard(method, asked, kind):
+    class HeldByShard(Tally):
+        def enter(self, name):
+            self.controls.enter(self.replica.shard, name)
+
+    async with cluster_of(HeldByShard, controls := Controls(), 1, shards=2) as cluster:
+        ask = getattr(cluster.client(timeout=3600), method)
+        await ask(asked, timeout=30)
+        controls.held = {(3, "add"), (3, "query")}
+
+        async with asyncio.timeout(30):  # only detects a hang
+            await timeout_error(lambda seconds: ask(asked, timeout=seconds), kind=kind)
+
+
 async def test_misuse_is_refused():
     async with aegis.open() as db:
         for method, asked, text in [
@@ -128,6 +150,20 @@ def test_only_a_shard_that_split_before_answering_is_asked_again():
         return Layout(ShardMap("range", shards), {each: each for each in bounds})
 
     assert write(ShardSplit("Bump", 3), "whole", after_split) == [3, 4, "whole"]
+
+
+def test_parts_of_a_split_shard_get_only_the_remaining_time():
+    async def send(group, seconds):
+        if group == "whole":
+            await asyncio.sleep(2)
+            raise ShardSplit("Bump", 3)
+        return seconds
+
+    async def after_split(shard, name, deadline):
+        return Layout(ShardMap("range", [LEFT, RIGHT]), {LEFT.id: "left", RIGHT.id: "right"})
+
+    router = SimpleNamespace(layout=Layout(ShardMap("range", [Shard(3)]), {3: "whole"}), after_split=after_split)
+    assert run(write_all(router, send, "Bump", 5)) == pytest.approx([3, 3])
 
 
 def test_split_that_cannot_be_followed_keeps_the_other_outcomes():

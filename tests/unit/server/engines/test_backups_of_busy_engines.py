@@ -54,12 +54,13 @@ async def test_a_backup_of_a_lagging_engine_is_exact_at_its_index(kind, shards, 
         await asyncio.gather(backup, *calls)
 
     await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new", node_id="r1")
-    async with aegis.open(tmp_path / "new", cluster="new", node_id="r1", state_machine=kind) as db:
+    async with aegis.open(tmp_path / "new", cluster="new", node_id="r1", state_machine=kind, timeout=30) as db:
         assert await db.query(Count(), key="a") == 3
 
 
 async def test_a_backup_leaves_a_stuck_leader_that_has_handed_over(tmp_path):
-    async with cluster_of(Tally, controls := Controls()) as cluster:
+    # A pause of the process must neither depose the leader nor end its transfer.
+    async with cluster_of(Tally, controls := Controls(), election_timeout=(2000, 2500)) as cluster:
         db, node = cluster.client(), cluster.nodes[await cluster.wait_leader()]
         replica, slow, backup = await back_up_during_a_command(db, node, controls, tmp_path / "backup")
 

@@ -257,7 +257,7 @@ async def test_concurrent_calls_are_exact_during_splits(kind, strategy):
 
 
 def test_blocking_calls_follow_a_split():
-    with sync.open(state_machine=Ledger, shards=one_shard()) as db:
+    with sync.open(state_machine=Ledger, shards=one_shard(), timeout=30) as db:
         db.call_all(Fill(NAMES))
         [whole], tx = db.shard_map(), sync.TransactionCoordinator(db).begin()
         for name in LOW, HIGH:
@@ -272,7 +272,7 @@ def test_blocking_calls_follow_a_split():
 
 
 async def test_a_key_has_no_effect_on_a_transaction_without_shards():
-    async with aegis.open(state_machine=Ledger) as db:
+    async with aegis.open(state_machine=Ledger, timeout=30) as db:
         await db.call(Fill(NAMES))
         assert await (await transfer(db)).commit() == [0, 2]
 

@@ -40,7 +40,7 @@ def test_engine_keeps_the_contract(page, monkeypatch):
 
 
 async def test_restore_refuses_only_cursors_from_after_the_backup(page, tmp_path):
-    async with aegis.open(tmp_path / "old", state_machine=page.LiveLinks) as db:
+    async with aegis.open(tmp_path / "old", state_machine=page.LiveLinks, timeout=30) as db:
         await db.call(page.Shorten("a", "url"))
         _, kept = await db.query(page.ChangesAfter(None))
         await db.backup(tmp_path / "backup")
@@ -49,7 +49,7 @@ async def test_restore_refuses_only_cursors_from_after_the_backup(page, tmp_path
 
     await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new")
 
-    async with aegis.open(tmp_path / "new", state_machine=page.LiveLinks) as db:
+    async with aegis.open(tmp_path / "new", state_machine=page.LiveLinks, timeout=30) as db:
         for name in "bcd":  # before and after the cursor's number is reused
             with pytest.raises(aegis.CommandFailed, match="CursorLost"):
                 await db.query(page.ChangesAfter(lost))
@@ -99,7 +99,7 @@ def test_forgetting_an_unknown_name_is_no_change(page, history):
 
 
 async def test_data_of_the_engine_without_a_feed_is_refused(page, tmp_path):
-    async with aegis.open(tmp_path, state_machine=page.Links) as db:
+    async with aegis.open(tmp_path, state_machine=page.Links, timeout=30) as db:
         await db.call(page.Shorten("a", "url"))
 
     with pytest.raises(aegis.AegisError, match="live-links"):

@@ -9,6 +9,7 @@ from aegis_replication._client.rpc import replicas
 from aegis_replication._core.replica import replay
 from tests.support.storage_engines import Add, Controls, Count, Tally
 from tests.support.tally_clusters import cluster_of, until
+from tests.support.timeouts import timeout_error
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -17,6 +18,7 @@ async def test_node_with_a_replaying_shard_serves_no_read_and_is_not_level(tmp_p
     monkeypatch.setattr(replay, "_BRIEF_MS", 0.0)
     async with cluster_of(Tally, controls := Controls(), shards=1, directory=tmp_path) as cluster:
         await cluster.client().call(Add(), key="a")
+        await until(lambda: controls.calls["add"] >= 3)
         await cluster.stop("n3")
         controls.held.add(("n3", "add"))
         await cluster.start("n3")
@@ -32,25 +34,30 @@ async def test_node_with_a_replaying_shard_serves_no_read_and_is_not_level(tmp_p
 
 
 async def test_callers_learn_which_shard_has_halted_but_not_the_message(tmp_path):
+    async def commit(seconds):
+        tx = await aegis.TransactionCoordinator(db, timeout=seconds).begin()
+        await tx.execute_on_shard(2, Add())
+        await tx.commit()
+
     async with cluster_of(Tally, controls := Controls(), 1, shards=1) as cluster:
         await (db := cluster.client()).call(Add(), key="a")
         await db.query(Count(), key="a", replica="any")
-        tx = await aegis.TransactionCoordinator(db, timeout=0.4).begin()
-        await tx.execute_on_shard(2, Add())
         controls.broken.add("add")
-        await asyncio.gather(db.call(Add(), key="a", timeout=0.1), return_exceptions=True)
+        halting = asyncio.create_task(db.call(Add(), key="a"))
         await until(lambda: cluster.nodes["n1"].replica(2).halted)
+        halting.cancel()
+        await asyncio.gather(halting, return_exceptions=True)
 
-        errors = await asyncio.gather(
-            db.call(Add(), key="a", timeout=0.4),
-            db.query(Count(), key="a", replica="any", timeout=0.4),
-            db.backup(tmp_path / "backup", timeout=0.4),
-            tx.commit(),
-            return_exceptions=True,
+        calls = (
+            lambda seconds: db.call(Add(), key="a", timeout=seconds),
+            lambda seconds: db.query(Count(), key="a", replica="any", timeout=seconds),
+            lambda seconds: db.backup(tmp_path / "backup", timeout=seconds),
+            commit,
         )
+        errors = await asyncio.gather(*(timeout_error(call, "shard 2", "raised RuntimeError") for call in calls))
 
-    for text in map(str, errors):
-        assert ("shard 2" in text, "raised RuntimeError" in text, "is broken" in text) == (True, True, False), text
+    for error in errors:
+        assert "is broken" not in str(error)
 
 
 async def test_client_with_only_the_address_of_a_replaying_node_reads_elsewhere(monkeypatch):

@@ -19,7 +19,7 @@ def test_second_recovery_restores_a_shard_whose_best_survivor_had_outdated_files
         shards, files = Sharding(shard_count=1, replication_factor=4), tmp_path / "n1" / "machines"
         async with LocalCluster(4, directory=tmp_path, shards=shards, seed=1, **OPTIONS) as cluster:
             await at_rest(db := cluster.client(timeout=60))
-            shutil.copytree(files, tmp_path / "earlier")
+            shutil.copytree(files, tmp_path / "earlier", ignore=shutil.ignore_patterns("*-shm"))  # Windows locks it
             for _ in range(12):
                 await db.call(bank.Deposit("ada", 1), key="ada")
             await at_rest(db)
