@@ -13,7 +13,7 @@ class Plan(Command[None]): ...
 
 
 @pytest.mark.parametrize("own", [["vacuum"], {"vacuum": 60}, handles(Plan)(lambda self, command: None)])
-def test_a_member_that_names_no_request_schedules_nothing(own):
+def test_a_member_that_names_no_request_is_ignored_with_a_warning(own, caplog):
     class Engine(StorageEngine):
         kind = "own"
         periodic_commands = own
@@ -27,3 +27,4 @@ def test_a_member_that_names_no_request_schedules_nothing(own):
 
     assert Add in checked_handlers(Engine())
     assert checked_periodic(Engine()) == []
+    assert "Engine.periodic_commands holds no command" in caplog.text
