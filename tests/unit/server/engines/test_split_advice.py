@@ -24,8 +24,8 @@ def test_check_says_what_a_batch_needs(monkeypatch, batch_key, advice):
         check_machine(UnguardedLedger, commands, queries, key=lambda request: getattr(request, "name", batch_key))
 
 
-async def test_timeout_of_a_split_does_not_advise_repeating_it():
+async def test_timeout_of_a_split_warns_against_repeating_it():
     async with aegis.LocalCluster(1, shards="auto", state_machine=Ledger) as cluster:
         overview = await Cluster(cluster.client()).shards()
-    assert "repeat" in str(_unfinished_moves_error(overview, "timeout"))
-    assert "repeat" not in str(_unfinished_moves_error(replace(overview, splitting=(2,)), "timeout"))
+    assert "don't repeat" not in str(_unfinished_moves_error(overview, "timeout"))
+    assert "don't repeat" in str(_unfinished_moves_error(replace(overview, splitting=(2,)), "timeout"))
