@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication._server.local import LocalCluster
 from aegis_replication.cli import exit_codes
+from aegis_replication.storage.flush_note import FLUSH_NOTE_OFFSET
 from tests.support import variants
 from tests.support.copies import compare_replicas
 
@@ -140,9 +141,10 @@ def test_compare_copies_finds_replicas_of_one_cluster_equal(written):
 
 
 def test_compare_copies_detects_a_missing_write(written, directory):
-    """The log is cut in the middle of the last commands, so the rest looks like a torn write."""
+    """The log is cut in the middle of the last commands, and lacks its flush note, as after a torn write."""
     segment = next(path for path in (directory / "log").iterdir() if MARKER in path.read_bytes())
-    data = segment.read_bytes()
+    data = bytearray(segment.read_bytes())
+    data[FLUSH_NOTE_OFFSET] ^= 0xFF
     start = data.index(MARKER)
     segment.write_bytes(data[:start] + bytes(len(data) - start))
 
