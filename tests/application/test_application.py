@@ -13,6 +13,7 @@ from tests.application.scenario import Outcome, run_seed
 from tests.support.variants import long
 
 SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
+FIRST_SEEDS = {"unknown_counts_as_aborted": [8]}  # that detected a bug last; trying them first saves a minute
 # Few runs of the whole application detect these bugs, so their runs play only the roles concerned, with these pauses.
 FOCUSED_ROLES = {
     "behind_node_answers": {"use_objects": 0.1},
@@ -71,6 +72,7 @@ def test_check_detects_bug(bug: str, check: str, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(Bank, "roles", lambda bank: {getattr(bank, name): pause for name, pause in roles.items()})
 
     with BUGS[bug].applied():
-        problems = (problem for seed in SEARCHED_SEEDS for problem in run_seed(seed).problems)
+        seeds = [*FIRST_SEEDS.get(bug, ()), *SEARCHED_SEEDS]
+        problems = (problem for seed in seeds for problem in run_seed(seed).problems)
 
         assert any(problem.startswith(f"{check}:") for problem in problems)
