@@ -1,4 +1,4 @@
-"""What a `__post_init__` derives from an object's fields refers to the values that methods get."""
+"""Tests that attributes derived in `__post_init__` refer to the values that methods get."""
 
 import builtins
 from dataclasses import dataclass

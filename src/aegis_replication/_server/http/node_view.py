@@ -1,4 +1,4 @@
-"""What the caller of a page may see of a node."""
+"""The view of a node that a page's caller is allowed to see."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""What the manager does about the splits of a storage engine that wait."""
+"""Tests of the manager's decisions while a storage engine's split waits."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What callers learn from the replicas of an engine that replay their logs, or have halted."""
+"""Tests of the replies of an engine's replicas that replay their logs, or have halted."""
 
 import asyncio
 
