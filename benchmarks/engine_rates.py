@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
 from importlib.util import find_spec
@@ -95,8 +95,8 @@ def _sql_rates(machine: str, nodes: int, loads: Loads, seconds: int, root: Path)
             await db.call(Execute(sql_loads.CREATE))
             await db.call(Execute(sql_loads.CREATE_READ_TABLE))
             for load in loads.values():
-                await _rate(db, *load, WARM_UP_SECONDS)
-            return {name: await _rate(db, *load, seconds) for name, load in loads.items()}
+                await sql_rate(db, *load, WARM_UP_SECONDS)
+            return {name: await sql_rate(db, *load, seconds) for name, load in loads.items()}
 
     with LocalProcesses(root, count=nodes, options=["--state-machine", machine]) as cluster:
         cluster.start_and_wait()
@@ -104,14 +104,20 @@ def _sql_rates(machine: str, nodes: int, loads: Loads, seconds: int, root: Path)
         return asyncio.run(measure(cluster.url))
 
 
-async def _rate(db: Client, new_request: Callable[[], Any], callers: int, seconds: float) -> float:
+async def sql_rate(db: Client, new_request: Callable[[], Any], callers: int, seconds: float) -> float:
     """Return the requests per second of so many tasks."""
-    send, start = db.call if isinstance(new_request(), Execute) else db.query, time.monotonic()
+    send = db.call if isinstance(new_request(), Execute) else db.query
+    return await call_rate(lambda: send(new_request()), callers, seconds)
+
+
+async def call_rate(call: Callable[[], Awaitable[Any]], callers: int, seconds: float) -> float:
+    """Return the calls per second of so many tasks."""
+    start = time.monotonic()
 
     async def count_replies() -> int:
         count = 0
         while time.monotonic() < start + seconds:
-            await send(new_request())
+            await call()
             count += 1
         return count
 

@@ -1,14 +1,14 @@
-"""The CPU time and memory of other processes, from Linux's /proc."""
+"""The CPU time and memory of other processes, on Linux."""
 
-import os
 import re
+import time
 from pathlib import Path
 
 
 def cpu_seconds(pid: int) -> float:
     """Return the user and system time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    # This is the clock that clock_getcpuclockid(3) returns. /proc counts in steps of 10 ms, too coarse for idle nodes.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def peak_resident_bytes(pid: int) -> int:
