@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
@@ -34,6 +36,7 @@ class SimulatedTasks:
         self._loop, self._random, self._checker, self._answer = loop, random, checker, answer
         self._queues: defaultdict[tuple[GroupId, Lane], deque[tuple[MachineTask, float]]] = defaultdict(deque)
         self._running: dict[MachineTask, float] = {}  # each with the time of its start
+        self._whole_of: dict[MachineTask, MachineTask] = {}  # for each task that stands for one item of another
         self._batch_clock_ms = 0.0
         self._held: Purpose | None = None
 
@@ -58,7 +61,15 @@ class SimulatedTasks:
         return {task.group: task.purpose.value for task in slow if task.threads[0] == "writer"}
 
     def begin(self, task: MachineTask) -> None:
-        """Queue a task."""
+        """Queue a task. Each of its items takes a thread and delays of its own."""
+        if not task.items:
+            self._queue(task)
+        for item in task.items:
+            part = replace(task, items=(item,))
+            self._whole_of[part] = task
+            self._queue(part)
+
+    def _queue(self, task: MachineTask) -> None:
         self._checker.on_queued(task)
         self._queues[task.group, task.threads[0]].append((task, self._loop.time() * 1000.0))
         self._start_next(task.group, *task.threads)
@@ -89,7 +100,7 @@ class SimulatedTasks:
         self._checker.before_run(task)
         task.threaded.clock_ms = self._read_batch_clock
         try:
-            event = MachineTaskDone(task.group, task, taken_ms, task.run())
+            event = MachineTaskDone(task.group, task, taken_ms, task.run(*task.items))
         except InvariantBroken:
             raise
         except Exception as error:
@@ -101,6 +112,9 @@ class SimulatedTasks:
     def _end(self, event: MachineTaskDone) -> None:
         self._running.pop(task := event.task)
         self._start_next(task.group, *task.threads)
+        if task.items:
+            outcome = task.items[0], event.value, event.error
+            event = MachineTaskDone(task.group, self._whole_of.pop(task), event.taken_ms, [outcome])
         self._answer([event])
 
     async def close(self, group: GroupId | None = None) -> None:

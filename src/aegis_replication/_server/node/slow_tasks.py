@@ -11,7 +11,7 @@ from typing import Final
 import aegis_replication
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._core.replica.effects import MachineTask, Purpose
+from aegis_replication._core.replica.effects import Purpose
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication._server.runtime.machine_threads import MachineThreads, RunningTask
 
@@ -35,7 +35,7 @@ class SlowTasks:
 
     def __init__(self, node: NodeId, threads: MachineThreads) -> None:
         self._node, self._threads = node, threads
-        self._logged_seconds: dict[MachineTask, float] = {}  # the age at which each slow task was logged last
+        self._logged_seconds: dict[RunningTask, float] = {}  # the age at which each slow task was logged last
 
     def find(self) -> list[RunningTask]:
         """Return the slow tasks."""
@@ -48,10 +48,10 @@ class SlowTasks:
     def log_due(self) -> None:
         """Log the tasks that have become slow, or twice as old as when they were logged last."""
         slow = self.find()
-        self._logged_seconds = {each.task: self._logged_seconds.get(each.task, 0.0) for each in slow}
+        self._logged_seconds = {each: self._logged_seconds.get(each, 0.0) for each in slow}
         for each in slow:
-            if (seconds := system_time() - each.began_at) >= 2 * self._logged_seconds[each.task]:
-                self._logged_seconds[each.task] = seconds
+            if (seconds := system_time() - each.began_at) >= 2 * self._logged_seconds[each]:
+                self._logged_seconds[each] = seconds
                 log.warning("node=%s group=%d: %s", self._node, each.task.group, describe(each))
 
     def stuck(self) -> dict[GroupId, str]:
@@ -71,7 +71,9 @@ def _is_stuck(running: RunningTask) -> bool:
     """Return whether a task has kept the writer in one call for too long."""
     task = running.task
     # A caller that still waits would take its query to the next leader, and block that one too.
-    if task.threads[0] != "writer" or (task.purpose is Purpose.QUERY and task.is_wanted(running.taken_ms)):
+    if task.threads[0] != "writer" or (
+        task.purpose is Purpose.QUERY and task.is_wanted(running.item, running.taken_ms)
+    ):
         return False
     is_brief = task.purpose in (Purpose.COMMAND, Purpose.QUERY, Purpose.FLUSH)
     return system_time() - running.thread.progressed_at >= (STUCK_SECONDS if is_brief else WHOLE_STATE_STUCK_SECONDS)

@@ -83,6 +83,12 @@ class GilGate:
             with self._lock:
                 self._occupants[threading.get_ident()] = _Occupant()
 
+    def reenter(self, is_wanted: Callable[[], bool]) -> None:
+        """Do as `leave` and `enter`. Below the limit, that would let no other thread in, nor keep this one out."""
+        if len(self._occupants) >= self.limit:
+            self.leave()
+            self.enter(is_wanted)
+
     def leave(self) -> None:
         """Record that this thread's task has ended."""
         with self._lock:

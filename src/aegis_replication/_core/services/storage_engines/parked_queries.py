@@ -119,7 +119,8 @@ class ParkedQueries:
             return min(due_ms, self._next_run_ms)
         batch = {caller: self.all[caller] for caller in islice(self._outdated, _QUERIES_PER_TASK)}
         self._is_running = True
-        self._tasks.start_queries([each.query for each in batch.values()], partial(self._on_done, batch, self._applied))
+        queries = [(caller, each.query) for caller, each in batch.items()]
+        self._tasks.start_reruns(queries, partial(self._on_done, batch, self._applied))
         return due_ms
 
     def _expire(self, replies: list[Reply]) -> float:
