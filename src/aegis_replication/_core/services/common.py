@@ -84,6 +84,9 @@ class CommonServices(MachineServices):
     def configure(self, queue_roots: dict[bytes, None], value_bytes: int | None) -> None:
         """Do nothing."""
 
+    def skip_turn(self) -> None:
+        """Do nothing, because no service watches the gaps between turns."""
+
     def tick(self, now_ms: float) -> float:
         """Return 0, because no users' code has run."""
         return 0.0

@@ -78,6 +78,18 @@ def has_converged(raft: Raft, placement: Placement) -> bool:
     )
 
 
+def is_at_rest(raft: Raft, catalog: Catalog, lease_ms: int) -> bool:
+    """Return whether a shard has the members, leader and lease time that it should have, and isn't splitting."""
+    placement, configuration = catalog.placements[raft.group], raft.configurations.current
+    return (
+        configuration.placement == placement.settled_version == placement.version
+        and configuration.lease_ms == lease_ms
+        and placement.split is None
+        and (raft.leader,) == placement.shard.voters[:1]
+        and catalog.nodes[raft.node].state == "up"
+    )
+
+
 def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
     """Start a transfer to the preferred leader if it is connected and has caught up. Return whether one started.
 

@@ -58,7 +58,7 @@ class TurnHost:
         messages = effects.messages
         if not messages:
             return
-        has_several_groups = messages[0][1] != messages[-1][1]
+        has_several_groups = self._engine.is_sharded and len(messages) > 1
         by_peer: defaultdict[NodeId, list[tuple[bytes, bool]]] = defaultdict(list)
         encoded: tuple[GroupId, wire.PeerMessage] | None = None
         packet, is_bulk = b"", False

@@ -125,6 +125,11 @@ class KeyServices(ClassServices):
             self._advance_tracking(effects)
         return self.runs_user_code and super().after_apply(effects)
 
+    def skip_turn(self) -> None:
+        """Keep the time without turns from counting as an outage."""
+        if self._replica.now_ms >= self.outages.quiescent_sample_ms:
+            self.outages.sample()
+
     def _resume(self, waiter: Waiter, replies: list[Reply]) -> None:
         """Pass a released request on. A command must still respect reservations."""
         body, caller, reservations = waiter.body, waiter.caller, self.reservations
