@@ -8,8 +8,9 @@ from zlib import crc32
 
 from xxhash import xxh3_128
 
-from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot
+from aegis_replication._core.consensus.messages import AppendEntries, CoalescedMessage, InstallSnapshot
 from aegis_replication.log import Entry, LogWrite
+from aegis_replication.simulation._coalesced import expand
 from aegis_replication.simulation.clock import Clock
 
 _EVENT_DIGEST_LAYOUT = Layout("<dI")
@@ -61,6 +62,9 @@ def describe(detail: Any, width: int = 180) -> str:
     """Format a value as one line, without payload bytes."""
     if detail is None:
         return ""
+    if isinstance(detail, tuple) and detail and isinstance(detail[-1], CoalescedMessage):
+        # The width applies to each item, so that no group is cut off.
+        return "coalesced: " + "; ".join(describe(("group", *item), width) for item in expand(detail[-1]))
     if isinstance(detail, tuple):
         text = " ".join(describe(part) for part in detail)
     elif isinstance(detail, AppendEntries):

@@ -5,7 +5,8 @@ from typing import Any
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus import invariants
-from aegis_replication._core.consensus.messages import RoomReport, StateApplied, StateDigest
+from aegis_replication._core.consensus.messages import CoalescedMessage, Message, RoomReport, StateApplied, StateDigest
+from aegis_replication._core.consensus.peer_info import COALESCES_HEARTBEATS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
@@ -13,6 +14,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.events import StatesDiffer
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.reports import NodeMessage
+from aegis_replication.simulation._coalesced import expand
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers._engines import BacklogChecker, check_offer
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
@@ -111,17 +113,10 @@ class InvariantChecker:
         """Check effects that are about to be carried out."""
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, _OUTSIDE_RAFT):
-                continue
-            replica = host.replica(group)
-            durability.on_sent(node, group, target, message)
-            agreement[group].on_sent(node, target, message)
-            self.members[group].on_sent(node, target, message, replica)
-            if isinstance(message, StateDigest):
-                host.disk.faults["states_compared"] += bool(message.digest)
-            elif isinstance(message, StateApplied):
-                check_offer(replica, message)
-            check_chunk_window(node, target, message, replica, host.settings.limits.chunk_bytes)
+            if isinstance(message, CoalescedMessage):
+                self._check_coalesced(host, target, message)
+            elif not isinstance(message, _OUTSIDE_RAFT):
+                self._check_sent(host, target, group, message)
         for write in effects.writes:
             if node in self.foreign and (write.entries or write.snapshot is not None):
                 raise InvariantBroken("clusters never mix", f"{node} has data of another cluster, and takes {write}")
@@ -140,6 +135,26 @@ class InvariantChecker:
                 raise InvariantBroken("nobody is blamed for what it holds", f"{node} says that {change.why}")
             agreement[change.group].on_role_change(node, change, host.replica(change.group))
             check_leases(host, change, self.hosts)
+
+    def _check_coalesced(self, host: Host, target: NodeId, message: CoalescedMessage) -> None:
+        """Check that `target` knows coalesced heartbeats, and check each item as a message of its group."""
+        if not self.hosts[target].peer_info.features & COALESCES_HEARTBEATS:
+            detail = f"{host.node} sends {type(message).__name__} to {target}"
+            raise InvariantBroken("no message that its receiver doesn't know", detail)
+        for group, item in expand(message):
+            self._check_sent(host, target, group, item)
+
+    def _check_sent(self, host: Host, target: NodeId, group: GroupId, message: Message) -> None:
+        """Check a message of one group."""
+        node, replica = host.node, host.replica(group)
+        self.durability.on_sent(node, group, target, message)
+        self.agreement[group].on_sent(node, target, message)
+        self.members[group].on_sent(node, target, message, replica)
+        if isinstance(message, StateDigest):
+            host.disk.faults["states_compared"] += bool(message.digest)
+        elif isinstance(message, StateApplied):
+            check_offer(replica, message)
+        check_chunk_window(node, target, message, replica, host.settings.limits.chunk_bytes)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
         """Note that a write is durable. The engine isn't told yet."""
