@@ -1,0 +1,34 @@
+"""Mutants of coalesced heartbeats, and of the replicas that handle them without a turn."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import AppendReply, Heartbeat
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.sharding.heartbeats import CoalescedHeartbeats
+from aegis_replication.simulation.mutants.mutant import MutantGroup
+
+bugs = MutantGroup(scenario="quiet-shards")
+
+
+@bugs.around(Follower, "answer_without_turn")
+def heartbeat_term_echoed(answer: Any, follower: Follower, source: NodeId, heartbeat: Heartbeat) -> Any:
+    """A quiescent follower confirms the term of a heartbeat without comparing it with its own."""
+    reply = answer(follower, source, replace(heartbeat, term=follower.state.term))
+    return reply and replace(reply, term=heartbeat.term)
+
+
+@bugs.around(Leader, "take_without_turn")
+def late_coalesced_reply_counts(take: Any, leader: Leader, source: NodeId, reply: AppendReply, now_ms: float) -> Any:
+    """A coalesced reply of an earlier term confirms a leader's reads."""
+    return take(leader, source, replace(reply, term=max(reply.term, leader.state.term)), now_ms)
+
+
+@bugs.instead(CoalescedHeartbeats, "on_connected")
+def coalesced_for_older_peer(heartbeats: CoalescedHeartbeats, peer: NodeId, peer_info: PeerInfo) -> None:
+    """Coalesced heartbeats are sent to a peer that doesn't know them."""
+    heartbeats._peers.add(peer)
