@@ -65,9 +65,13 @@ def has_applied(node: NodeProcess, index: int) -> bool:
 
 
 def upgrade(cluster: LocalProcesses, name: str, setting: str = HELD_BACK) -> None:
+    del cluster.nodes[name].environment[setting]
+    restart(cluster, name)
+
+
+def restart(cluster: LocalProcesses, name: str) -> None:
     node = cluster.nodes[name]
     node.terminate()
-    del node.environment[setting]
     reached = group_of(cluster.nodes[cluster.wait_leader()])["committed_index"]
     node.start()
     deadline = time.monotonic() + HUNG_SECONDS
@@ -191,7 +195,7 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-@pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 2), ("accounts", None)])
+@pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 3), ("accounts", None)])
 @pytest.mark.parametrize("version", EARLIER)
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
     version, kind, shards, tmp_path, monkeypatch, unpack_release
@@ -211,11 +215,14 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             counting(cluster.url, kind, version, source, examples) as wait_for_old_client,
             counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
         ):
-            for name in sorted(cluster.nodes):
+            # The second step for n1 is a rollback, which is possible for as long as n3 is old.
+            for name in ("n1", "n2", "n1", "n3", "n1") if version == max(EARLIER) else sorted(cluster.nodes):
                 wait_for_old_client()
                 wait_for_new_client()
                 await until("all write the old format", lambda: replica_formats(cluster) == {old_format})
-                upgrade(cluster, name, "PYTHONPATH")
+                if not cluster.nodes[name].environment.pop("PYTHONPATH", None):
+                    cluster.nodes[name].environment["PYTHONPATH"] = str(source)
+                restart(cluster, name)
             await until("all write the new format", lambda: replica_formats(cluster) == {FORMAT_HIGHEST})
             wait_for_old_client()
             wait_for_new_client()

@@ -1,6 +1,7 @@
 """The engines of a sharded cluster, with instant networks and disks whose messages and answers a test can hold back."""
 
 from collections import Counter
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -8,7 +9,8 @@ import msgspec
 
 from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.messages import HeartbeatReplies, Heartbeats
+from aegis_replication._core.consensus.peer_info import COALESCES_HEARTBEATS, PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import encode_admin
 from aegis_replication._core.protocol.management import MergeShard, MoveReplica, SplitShard, encode_management
@@ -52,6 +54,7 @@ class ShardedEngines:
         self.holds = lambda name, answer: False  # which answers of disks go to `held`
         self.held = []
         self.writes = []  # (node, write)
+        self.sent = []  # (source, target, group, message)
         self.changes = []  # what the nodes would log
         self._links = set()
         self._numbers = count(1)
@@ -66,7 +69,11 @@ class ShardedEngines:
             self.disks[name] = MemoryStorage(Identity("aegis", name, next(self._numbers), joins=joins))
         disk = self.disks[name]
         peer_info = PeerInfo(
-            disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
+            disk.identity.incarnation,
+            is_sharded=True,
+            client_address=name,
+            format_highest=self.format_highest,
+            features=COALESCES_HEARTBEATS,
         )
         options = NodeOptions(config=RaftConfig(name, self.initial_voters, **raft), peer_info=peer_info)
         found = disk.recover()
@@ -230,8 +237,9 @@ class ShardedEngines:
             number, status, body = wire.decode_reply(packet[4:])
             self.replies[number] = status, msgspec.msgpack.decode(body)
         for target, group, message in effects.messages:
-            if (name, target) in self._links and not self.drops(name, target, group, message):
-                self.engines[target].handle(Received(name, group, message))
+            self.sent.append((name, target, group, message))
+            if (name, target) in self._links and (left := self._not_dropped(name, target, group, message)) is not None:
+                self.engines[target].handle(Received(name, group, left))
         for write in effects.writes:
             disk.write([write], durable=True)
             self.writes.append((name, write))
@@ -255,6 +263,17 @@ class ShardedEngines:
                 for piece in request.pieces:
                     writer.write(piece)
                 self._answer(name, SnapshotSaved(request.group, request.meta, writer.finish()))
+
+    def _not_dropped(self, source, target, group, message):
+        """Return what `drops` leaves of a message, or None. It judges each item of a coalesced message."""
+        drops = partial(self.drops, source, target)
+        if type(message) is Heartbeats:
+            items = [each for each in message.items if not drops(each.group, each.as_append())]
+        elif type(message) is HeartbeatReplies:
+            items = [each for each in message.items if not drops(*each)]
+        else:
+            return None if drops(group, message) else message
+        return type(message)(items) if items else None
 
     def _answer(self, name, answer):
         if self.holds(name, answer):

@@ -41,10 +41,8 @@ class CoalescedHeartbeats:
         self.unsent: dict[NodeId, list[Heartbeat]] = {}
         # The leaders that have taken reads since the last `begin_rounds`, without being woken.
         self.reading: dict[GroupId, PlacedReplica] = {}
-        # The peers in the order of their first replies in this heartbeat interval, and the end of that interval.
-        self._quickest: dict[NodeId, None] = {}
-        self._rank_again_ms = 0.0
-        self._asked: dict[tuple[NodeId, ...], list[NodeId]] = {}  # for each set of voters, its quickest majority
+        # For each set of voters, the shard that has last asked them all. The others adopt its choice of responders.
+        self._choosers: dict[tuple[NodeId, ...], GroupId] = {}
 
     # --- peers ---
 
@@ -53,22 +51,23 @@ class CoalescedHeartbeats:
         if peer_info.is_sharded and peer_info.features & COALESCES_HEARTBEATS:
             self._peers.add(peer)
         else:
-            self._peers.discard(peer)
+            self.on_disconnected(peer)
 
     def on_disconnected(self, peer: NodeId) -> None:
-        """Forget a peer, and ask all followers for the rounds that it may have left unanswered."""
+        """Coalesce nothing for a peer, because an older program may connect next."""
         self._peers.discard(peer)
-        self._rank_again_ms = 0.0
-        for replica in self._replicas.values():
-            if type(role := replica.raft.current_role) is Leader and role.heartbeat_rounds.reads.is_confirming:
-                role.announce_commit()
+        self.unsent.pop(peer, None)
+        self._choosers.clear()
 
     # --- leaders ask ---
 
     def send_without_turn(self, replica: PlacedReplica) -> bool:
-        """Queue the due heartbeat of a quiescent leader, and return True. Return False if it needs a turn."""
+        """Queue the due heartbeat of a quiescent leader, and return True.
+
+        Return False if the replica needs a turn. It may then be quiescent at the next heartbeat.
+        """
         leader, home = replica.raft.current_role, self._home
-        if type(leader) is not Leader or home.now_ms < leader.deadline_ms:
+        if type(leader) is not Leader or home.now_ms < leader.deadline_ms or not leader.replication.progress:
             return False
         followers = leader.replication.progress
         if followers.keys() <= self._peers and replica.skip_turn(home.now_ms, home.wall_ms) and leader.skip_deadline():
@@ -80,9 +79,6 @@ class CoalescedHeartbeats:
     def begin_rounds(self) -> None:
         """Begin a round for each leader in `reading`, or wake it if that needs a turn."""
         reading, self.reading, home = self.reading, {}, self._home
-        if home.now_ms >= self._rank_again_ms:
-            self._quickest, self._asked = {}, {}
-            self._rank_again_ms = home.now_ms + home.raft.config.heartbeat_interval_ms
         for group, replica in reading.items():
             leader = replica.raft.current_role
             if (
@@ -90,26 +86,24 @@ class CoalescedHeartbeats:
                 and leader.replication.progress.keys() <= self._peers
                 and replica.begin_read_round(leader, home.now_ms)
             ):
-                voters = leader.state.configurations.current.voters
-                self._queue(leader, self._asked.get(voters) or self._choose(voters))
+                self._queue(leader, leader.heartbeat_rounds.responders or self._choose_responders(leader))
             else:
                 self._wake(group)
 
-    def _choose(self, voters: tuple[NodeId, ...]) -> list[NodeId]:
-        """Return the quickest peers that complete a majority of `voters`, or all if too few have replied yet.
-
-        If one of them has failed, the shard's next heartbeat carries the round to the others.
-        """
-        quickest, needed = [peer for peer in self._quickest if peer in voters], len(voters) // 2
-        if len(quickest) < needed:
-            return [peer for peer in voters if peer != self._home.node]
-        self._asked[voters] = quickest[:needed]
-        return self._asked[voters]
+    def _choose_responders(self, leader: Leader) -> Collection[NodeId]:
+        """Return whom to ask in a shard's first round after a heartbeat. Shards that agree share their messages."""
+        voters = leader.state.configurations.current.voters
+        chooser = self._replicas.get(self._choosers[voters]) if voters in self._choosers else None
+        if chooser and type(role := chooser.raft.current_role) is Leader and (adopted := leader.adopt_responders(role)):
+            return adopted
+        self._choosers[voters] = leader.state.group
+        return voters
 
     def _queue(self, leader: Leader, peers: Collection[NodeId]) -> None:
-        """Queue a heartbeat of `leader` for each of `peers`."""
-        for peer in peers:
-            self.unsent.setdefault(peer, []).append(leader.heartbeat_for(peer))
+        """Queue a heartbeat of `leader` for each of its followers in `peers`."""
+        for peer in leader.replication.progress:
+            if peer in peers:
+                self.unsent.setdefault(peer, []).append(leader.heartbeat_for(peer))
 
     def send(self, effects: Effects) -> None:
         """Send each peer one message with the queued heartbeats, and with those that shards have sent in their turns.
@@ -157,7 +151,6 @@ class CoalescedHeartbeats:
     ) -> None:
         """Give each reply to its replica, and answer the reads that it confirms."""
         now_ms, wall_ms = self._home.now_ms, self._home.wall_ms
-        self._quickest[source] = None
         for group, reply in message.items:
             replica = self._replicas.get(group)
             if not isinstance(replica, PlacedReplica) or self._is_other_directory(source, replica):

@@ -58,14 +58,15 @@ class TurnHost:
         messages = effects.messages
         if not messages:
             return
-        has_several_groups = self._engine.is_sharded and len(messages) > 1
+        # Coalesced heartbeats name the catalog's group, so equal ends prove nothing on a sharded node.
+        is_joined = messages[0][1] != messages[-1][1] or (self._engine.is_sharded and len(messages) > 1)
         by_peer: defaultdict[NodeId, list[tuple[bytes, bool]]] = defaultdict(list)
         encoded: tuple[GroupId, wire.PeerMessage] | None = None
         packet, is_bulk = b"", False
         for target, group, message in messages:
             if (group, message) != encoded:  # followers that are up to date get the same append
                 encoded, packet, is_bulk = (group, message), wire.encode_message(group, message), wire.is_bulk(message)
-            if has_several_groups:
+            if is_joined:
                 by_peer[target].append((packet, is_bulk))
             else:
                 self._peers.send(target, packet, bulk=is_bulk)

@@ -88,6 +88,8 @@ class GilGate:
         if len(self._occupants) >= self.limit:
             self.leave()
             self.enter(is_wanted)
+        else:  # the last call may have been exempt
+            self._occupants[threading.get_ident()] = _Occupant()
 
     def leave(self) -> None:
         """Record that this thread's task has ended."""
