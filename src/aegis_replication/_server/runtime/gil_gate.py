@@ -67,7 +67,7 @@ class GilGate:
         self.limit = 3 if sys.getswitchinterval() <= _SHORT_INTERVAL_SECONDS else 2
         self._occupants: dict[int, _Occupant] = {}  # by thread
         self._wary_until = 0.0
-        self._lock = threading.Lock()  # guards `_occupants`
+        self._lock = threading.Lock()  # guards the keys of `_occupants`
         self._has_left = threading.Condition(self._lock)
         self._entrance = threading.Lock()  # one at a time, so that each decision includes the task before
 

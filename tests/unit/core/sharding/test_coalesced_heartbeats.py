@@ -112,6 +112,19 @@ def test_shard_adopts_the_responder_of_another_unless_it_is_silent_in_that_shard
         assert sorted(target for source, target, *_ in cluster.sent if source == "n1") == asked
 
 
+def test_shard_adopts_no_responders_from_a_shard_that_has_moved():
+    cluster = ShardedEngines(3, 4, auto_rebalance=False)
+    moved, other = sorted(keys_led_by(cluster, "n1"))
+    cluster.join("n4")
+    cluster.rest()
+    read_each_shard(cluster, only=moved)
+    cluster.move("n2", "n4")
+    cluster.cut("n3", moved)
+
+    for shard in moved, other:
+        assert statuses(cluster, read_each_shard(cluster, only=shard)) == [wire.OK]
+
+
 def test_late_reply_does_not_make_its_sender_the_responder(cluster):
     shard = min(keys_led_by(cluster, "n1"))
     cluster.drops = lambda source, *_: source == "n3"
