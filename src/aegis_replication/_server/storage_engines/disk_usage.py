@@ -10,6 +10,7 @@ from aegis_replication._server.storage_engines.directories import EngineDirector
 
 _INLINE_FILES_MAX: Final = 64
 _PAUSE_FACTOR: Final = 10  # the pause after a measurement in a thread, relative to its CPU time
+_IDLE_SECONDS: Final = 30.0  # between measurements of an idle engine, which may still compact its files
 
 
 class DiskUsage:
@@ -20,7 +21,15 @@ class DiskUsage:
         self.live_bytes = self.copied_bytes = 0
         self._has_many_files = False
         self._thread: threading.Thread | None = None
-        self._due = 0.0
+        self._due = self._idle_due = 0.0
+        self._applied = -1
+
+    def refresh_unless_idle(self, applied: int) -> None:
+        """Call `refresh`, but seldom while the entry `applied` stays the last one, and there is no copy."""
+        is_idle = applied == self._applied and not (self.copied_bytes or self._has_many_files)
+        if not is_idle or time.monotonic() >= self._idle_due:
+            self._applied, self._idle_due = applied, time.monotonic() + _IDLE_SECONDS
+            self.refresh()
 
     def refresh(self) -> None:
         """Measure a few files at once, and many in a thread."""
