@@ -30,6 +30,8 @@ class Membership:
         self._state = state
         self._progress = progress
         self._first_own = first_own
+        # The inputs with which `next_step` last found nothing to do. Each heartbeat of each shard asks again.
+        self._settled: tuple[object, ...] = ()
 
     def change_refusal(self) -> str:
         """Return the reason why no membership change may begin yet, or "".
@@ -107,6 +109,9 @@ class Membership:
         now, committed = state.configuration, state.log.committed
         if committed < self._first_own or state.configurations.index > committed or now.sharding is not None:
             return None
+        inputs = now, dict(state.peer_infos), state.format_limit, state.awaits_unseen
+        if inputs == self._settled and not now.promotions:
+            return None
         if now.is_joint:
             return leave_joint(now)
         told = add_peer_infos(now, state.peer_infos, state.node)
@@ -126,6 +131,7 @@ class Membership:
                 wanted = promote_learner(now, node)
                 if not self._blocking_silent_voters(wanted):
                     return wanted
+        self._settled = inputs
         return None
 
     def _check_caught_up(self, node: NodeId) -> None:

@@ -124,4 +124,4 @@ def programs_of(replica: Replica) -> MemberPrograms:
 
 def lock_waits_of(replica: Replica) -> LockWaits | None:
     """Return where the requests of a shard wait for transactions; None for any other group."""
-    return cast(LockWaits | None, replica.commands.waits)
+    return cast("LockWaits | None", replica.commands.waits)
