@@ -81,7 +81,7 @@ groups:
             The command aegis status and the node's page /readyz name the last error, such as a lack of space or memory
             on the node or its leader. Stop no other node until it has caught up, because that may stop all writes.
             If a storage engine has raised an exception, its replica has halted and won't resume by itself: correct the
-            engine or free its disk, and restart the node. See "Correct a halted replica" in docs/how-to/own-state.md.
+            engine or free its disk, and restart the node. See "Correct a halted replica" in docs/builders/storage-engines.md.
 
       - alert: AegisSnapshotsFail
         expr: increase(aegis_snapshot_failures_total[1h]) > 0

@@ -1,4 +1,4 @@
-"""The cluster of docs/build/tutorial.md works as the page shows, on free ports. `make docs` runs the other examples."""
+"""The cluster of docs/builders/tutorial.md works as the page shows, on free ports. `make docs` runs the other examples."""
 
 import re
 import textwrap
@@ -11,7 +11,7 @@ ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 
 
 def test_nodes_serve_the_saved_engine_and_survive_a_kill(project):
-    page = (DOCS / "build/tutorial.md").read_text(encoding="utf-8")
+    page = (DOCS / "builders/tutorial.md").read_text(encoding="utf-8")
     shown = sorted(set(ADDRESS.findall(page)))
     free = dict(zip(shown, addresses(len(shown))))
     page = ADDRESS.sub(lambda match: free[match[0]], page)

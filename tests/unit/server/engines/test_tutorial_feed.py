@@ -13,7 +13,7 @@ from aegis_replication._tools.engine_check.history import History
 from aegis_replication.shard.map import token_of
 from aegis_replication.testing import check_machine
 
-TUTORIAL = Path(__file__).parents[4] / "docs/build/tutorial.md"
+TUTORIAL = Path(__file__).parents[4] / "docs/builders/tutorial.md"
 
 
 @pytest.fixture(scope="module")

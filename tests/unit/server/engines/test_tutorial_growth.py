@@ -15,7 +15,7 @@ from tests.support.projects import DOCS
 @pytest.fixture(scope="module")
 def page():
     module = ModuleType(__name__)
-    for block in re.findall(r"```python\n(.*?)```", (DOCS / "build/tutorial.md").read_text("utf-8"), re.DOTALL):
+    for block in re.findall(r"```python\n(.*?)```", (DOCS / "builders/tutorial.md").read_text("utf-8"), re.DOTALL):
         if re.search(r"class (Shorten|\w*(?<!Durable)Links)\(|def follow", block):
             exec(block, vars(module))
     return module
