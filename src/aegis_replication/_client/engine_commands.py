@@ -1,5 +1,6 @@
 """The commands of a storage engine in one transaction."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -35,7 +36,7 @@ class EngineCommands:
 
     has_writes = True
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
+    def __init__(self, dispatcher: Callable[[], Dispatcher]) -> None:
         self._dispatcher = dispatcher
         self._buffered: list[_Buffered] = []
         self.committed: BatchResult | None = None
@@ -46,8 +47,8 @@ class EngineCommands:
         """Add a command to the commit of `attempt`. Raises InvalidArgument or TransactionEnded."""
         attempt.require_open()
         call, name = own_call(command), type(command).__name__
-        router, seconds = await self._dispatcher.route(name, attempt.time_left())
-        shards = self._dispatcher.routes.map
+        router, seconds = await self._dispatcher().route(name, attempt.time_left())
+        shards = self._dispatcher().routes.map
         if shards and type(shard) is Shard:
             await learn_of(router, shard, name, seconds)
         elif key is None and (type(shard) is not int or not (shards.get(shard) if shards else shard == DATA_GROUP)):
@@ -66,10 +67,10 @@ class EngineCommands:
         """Apply all commands or none. The level is "quorum", because "all" waits by means of a query on keys."""
         if batch.operations or batch.conditions:
             raise InvalidArgument(f"{name}: give either operations on keys or commands of a storage engine, not both")
-        router, seconds = await self._dispatcher.route(name, timeout)
-        if self._dispatcher.routes.map is None:
+        router, seconds = await self._dispatcher().route(name, timeout)
+        if self._dispatcher().routes.map is None:
             calls: list[Any] = [each.call for each in self._buffered]
-            result: BatchResult = await self._dispatcher.unsharded.write(Batch(tuple(calls)), QUORUM, seconds, name)
+            result: BatchResult = await self._dispatcher().unsharded.write(Batch(tuple(calls)), QUORUM, seconds, name)
         else:
             result = await retry_on_split(router, partial(self._commit, router, name), seconds)
         self.committed = result

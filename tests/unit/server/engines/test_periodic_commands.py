@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-import aegis_replication as aegis
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.services.storage_engines.periodic import PeriodicCommands
@@ -125,13 +124,21 @@ async def test_command_that_check_refuses_is_reported(caplog):
         *({Add(): seconds} for seconds in (0, nan, inf, True, timedelta(1))),
     ],
 )
-async def test_wrong_declaration_is_refused_at_the_start(commands):
-    for shards in None, 2:
-        with pytest.raises(aegis.InvalidArgument, match=r"Periodic\.periodic_commands"):
-            async with aegis.LocalCluster(1, state_machine=declaring(commands), shards=shards):
-                pass
-    with pytest.raises(aegis.InvalidArgument, match=r"Periodic\.periodic_commands"):
-        check_machine(declaring(commands), [Add()], [Count()])
+async def test_wrong_declaration_is_ignored_with_a_warning(commands, caplog):
+    async with cluster_of(declaring(commands), controls := Controls(), 1) as cluster:
+        await cluster.client().call(Add())
+
+    assert controls.calls["add"] == 1
+    assert "Periodic.periodic_commands is ignored" in caplog.text
+
+
+def test_check_machine_warns_of_a_wrong_declaration(monkeypatch):
+    monkeypatch.setattr(rules, "_check_rules", lambda *_: None)
+
+    with pytest.warns(RuntimeWarning, match="periodic_commands is ignored") as caught:
+        check_machine(declaring([Add()]), [Add()], [Count()])
+
+    assert caught[0].filename == __file__
 
 
 def test_check_machine_runs_periodic_commands(monkeypatch):
