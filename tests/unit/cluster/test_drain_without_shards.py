@@ -39,3 +39,19 @@ def test_drain_of_a_follower_needs_neither_that_node_nor_a_majority(stopped):
                 assert await Cluster(db).drain(followers[0]) == leader
 
     run(main())
+
+
+def test_drain_does_not_wait_for_a_silent_follower(monkeypatch):
+    async def main():
+        async with LocalCluster(3, seed=1) as local:
+            await (db := local.client()).put("k", "v")
+            follower = min(local.nodes.keys() - {local.leader})
+            ask = db._exchange.ask_status
+            monkeypatch.setattr(
+                db._exchange, "ask_status", lambda at, *rest: asyncio.Future() if follower in at else ask(at, *rest)
+            )
+
+            async with asyncio.timeout(0.1):
+                assert await Cluster(db).drain(follower) == local.leader
+
+    run(main())
