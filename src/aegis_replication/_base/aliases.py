@@ -250,6 +250,7 @@ MOVED_MODULES: Final = {
     "simulation.transfers": "simulation.faults.snapshot_transfers",
     "simulation.upgrades": "simulation.faults.upgrades",
     "state_machine.catalog": "_core.sharding.catalog_machine",
+    "state_machine.computed_defaults": "_classes.computed_defaults",
     "state_machine.containers": "_classes.containers",
     "state_machine.footprints": "_keys.footprints",
     "state_machine.frozen_map": "_keys.store.frozen_map",
