@@ -182,3 +182,15 @@ def test_wal_shrinks_after_a_long_read(db, reader):
     add_blob(db, 1)
 
     assert wal_bytes(db) <= WAL_BYTES_MAX
+
+
+def test_repeated_statement_keeps_its_limit_on_lengths(tmp_path):
+    insert = "insert into t values (length(printf('%2000000d', 1)))"
+    with closing(Database(tmp_path / "a")) as alone, closing(Database(tmp_path / "b")) as batched:
+        for each in alone, batched:
+            each.given("create table t (n)")
+
+        alone.batch(insert)
+        batched.batch(insert, "insert into missing values (1)")  # the failure makes the engine repeat the insert
+
+        assert batched.rows("select n from t") == alone.rows("select n from t")
