@@ -1,6 +1,7 @@
 """The defaults of an own machine's commands that a factory computes. The leader logs them, so that replicas agree."""
 
 import dataclasses
+import logging
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, Final
@@ -31,17 +32,37 @@ def _computed_field_names(kind: type) -> frozenset[str]:
     )
 
 
+@lru_cache(maxsize=1024)
+def warn_of_unlogged_defaults(kind: type) -> None:
+    """Log once if a set's member or a dict's key in `kind` has a computed default, which the leader doesn't log."""
+    parts = [*_parts_within(_type_info(kind))]
+    hashed = [each.key_type for each in parts if isinstance(each, msgspec.inspect.DictType)]
+    hashed += [each for each in parts if isinstance(each, msgspec.inspect.SetType | msgspec.inspect.FrozenSetType)]
+    names = {each.name for part in hashed for each in _fields_within(part) if each.default_factory not in _CONSTANT}
+    if names:
+        logging.getLogger("aegis.state_machine").warning(
+            "%s has a default_factory within a set or a dict's key (%s). If a client omits such a field, each replica "
+            "runs the factory itself, and the replicas can differ. Use a constant default",
+            kind.__qualname__,
+            ", ".join(sorted(names)),
+        )
+
+
 def _fields_within(info: msgspec.inspect.Type | msgspec.inspect.Field) -> Iterator[msgspec.inspect.Field]:
     """Yield all fields within a type, or a field and all those within it."""
+    return (part for part in _parts_within(info) if isinstance(part, msgspec.inspect.Field))
+
+
+def _parts_within(info: msgspec.inspect.Type | msgspec.inspect.Field) -> Iterator[msgspec.Struct]:
+    """Yield a type or field, and all types and fields within it."""
     pending: list[Any] = [info]
     seen = set()
     while pending:
         part = pending.pop()
-        if isinstance(part, msgspec.inspect.Field):
-            yield part
         if isinstance(part, tuple):
             pending += part
         elif isinstance(part, msgspec.Struct) and id(part) not in seen:
+            yield part
             seen.add(id(part))
             pending += msgspec.structs.astuple(part)
 
