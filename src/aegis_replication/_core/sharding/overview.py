@@ -50,6 +50,11 @@ def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int)
     )
 
 
+def too_few_nodes_note(factor: int, nodes: int) -> str:
+    """Return the note for a cluster in which fewer than `factor` nodes can hold replicas."""
+    return f"replication_factor = {factor} needs {factor} nodes, but only {nodes} can hold replicas: add a node"
+
+
 def _copying(moves: Sequence[Move], catalog: Catalog) -> Iterator[Move]:
     """Yield the moves that copy a replica."""
     voters = {shard.id: shard.voters for shard in catalog.shards}
@@ -118,9 +123,7 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
             left_s = max(catalog.sharding.replace_after_ms - node_reports.silent_ms(node), 0.0) / 1000.0
             yield f"{node} is unreachable and will be declared lost in {left_s:.0f} s; rebalancing is paused"
     if len(holding) < factor:
-        yield (
-            f"replication_factor = {factor} needs {factor} nodes, but only {len(holding)} can hold replicas: add a node"
-        )
+        yield too_few_nodes_note(factor, len(holding))
     elif (hosts := len({row.site.host or node for node, row in holding.items()})) < factor:
         yield (
             f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and can fail "
