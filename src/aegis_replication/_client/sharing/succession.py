@@ -35,7 +35,7 @@ class Order(msgspec.Struct, frozen=True):
     given_ns: int = msgspec.field(default_factory=time.time_ns)
     is_takeover: bool = False  # whether it must also import each other class that its release still has
     owner: tuple[int, int] | None = None  # the user and group that it is to become, if root starts it for them
-    is_held: bool = False  # whether the starter holds the code, by keeping the socket of the report open
+    is_held: bool = False  # whether the starting process keeps its classes active, through the report's socket
     is_restart: bool = False  # whether the starter was a client of the previous node, so that others may be too
 
 
