@@ -144,7 +144,7 @@ def make_app() -> Any:
 
     app = App(
         name="aegis",
-        help="Run and manage a replicated, sharded key-value store based on Raft.",
+        help="The distributed layer of a database: replicate your storage engine or the included key-value store.",
         help_format="plaintext",
         help_formatter=HelpText(),
         help_epilogue=EPILOGUE,
