@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from blocking import with_tabs
-from reference import generated_pages
+from reference import MODULES, generated_pages, homes
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -55,8 +55,10 @@ def page(source: Path, linked: list[Path]) -> str:
         target = (source if source.is_dir() else source.parent).joinpath(link["path"]).resolve()
         if not target.exists():
             sys.exit(f"{source.relative_to(ROOT)}: the link to {link['path']} is broken")
+        anchor = link["anchor"] or ""
         target = API if target == LIBRARIES else target
-        anchor = "" if target == API else link["anchor"] or ""
+        if target == API and anchor:
+            return f"]({_api_target(anchor, source)})"
         linked.append(target)
         return f"]({os.path.relpath(site_path(target), site_path(source).parent)}{anchor})"
 
@@ -82,6 +84,14 @@ def with_navigation(index: str) -> str:
         )
         index += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}```\n"
     return index
+
+
+def _api_target(anchor: str, source: Path) -> str:
+    """Return the site's link target for the module, class or function that has `anchor` in the Markdown reference."""
+    for name in (*MODULES, *homes().values()):
+        if anchor == "#" + "".join(name.lower().split(".")[1:]):
+            return f"/reference/api/{name}.rst" if name in MODULES else f"#{name}"
+    sys.exit(f"{source.relative_to(ROOT)}: {anchor} is no module, class or function of the API reference")
 
 
 def _listed(path: Path) -> str:
