@@ -26,12 +26,12 @@ def test_engine_keeps_the_contract(page, monkeypatch):
     commands = [page.Shorten("a", "url"), page.Shorten("b", "url"), page.Forget("b")]
     queries = [*map(page.Resolve, "ab"), page.ChangesAfter(None)]
 
-    check_machine(page.GrowingLinks, commands, queries, key=lambda request: getattr(request, "name", None))
+    check_machine(page.GrowingLiveLinks, commands, queries, key=lambda request: getattr(request, "name", None))
 
 
 async def test_feed_delivers_each_change_once_across_a_split(page):
     sharding = aegis.Sharding("range", replication_factor=1)
-    options = {"shards": sharding, "state_machine": page.GrowingLinks, "timeout": TIMEOUT_SECONDS}
+    options = {"shards": sharding, "state_machine": page.GrowingLiveLinks, "timeout": TIMEOUT_SECONDS}
     async with aegis.LocalCluster(1, **options) as cluster, asyncio.TaskGroup() as group:
         db, live, late = cluster.client(), asyncio.Queue(), asyncio.Queue()
         [whole] = await db.shard_map()
