@@ -1,6 +1,5 @@
 """The replacement of decoded sets and dicts by those of `ordered_sets` and `local_times`, which methods get."""
 
-from collections import Counter, defaultdict
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -8,6 +7,7 @@ from functools import cache
 from operator import is_
 from typing import Any
 from uuid import UUID
+from weakref import ref
 
 import msgspec
 
@@ -20,50 +20,59 @@ _TEXT_TYPES = frozenset((str, bytes))
 _ATOMIC_TYPES = SCALAR_TYPES | {bytearray, date, datetime, time, timedelta, Decimal, UUID, msgspec.UnsetType}
 
 
-def replace_containers(value: Any, newer: NewerFields, *, sets: bool, dicts: bool) -> Any:
+def replace_containers(
+    value: Any, newer: NewerFields, *, sets: bool, dicts: bool, former: list[ref[Any]] | None = None
+) -> Any:
     """Return a decoded value with ordered sets if `sets`, and with dicts that find local times if `dicts`.
 
     Lists, other dicts and objects change in place. A named tuple that is rebuilt keeps its fields in `newer`.
+    `former` receives a weak reference to each set that is replaced.
     """
     kind: Any = type(value)
     if kind is set or kind is frozenset:
         if not sets:
             return value
-        if not _TEXT_TYPES.issuperset(map(type, value)):
-            if all(map(is_numeric, value)):
-                return as_ordered_set(value)
-            value = _replace_each(value, newer, sets, dicts)
-        return OrderedSet(value) if kind is set else OrderedFrozenSet(value)
+        ordered = OrderedSet if kind is set else OrderedFrozenSet
+        if _TEXT_TYPES.issuperset(map(type, value)):
+            new = ordered(value)
+        elif all(map(is_numeric, value)):
+            new = as_ordered_set(value)
+        else:
+            new = ordered(_replace_each(value, newer, sets, dicts, former))
+        if former is not None and new is not value:
+            former.append(ref(value))
+        return new
     if kind is dict:
-        keys, values = _replace_each(value, newer, sets, dicts), _replace_each(value.values(), newer, sets, dicts)
+        keys = _replace_each(value, newer, sets, dicts, former)
+        values = _replace_each(value.values(), newer, sets, dicts, former)
         items = [*zip(keys, values, strict=True)]
         if dicts and (not value or any(type(part) is datetime for key in value for part in parts_within(key))):
             return LocalTimeDict(items)
         value.clear()
         value.update(items)
     elif kind is list:
-        value[:] = _replace_each(value, newer, sets, dicts)
+        value[:] = _replace_each(value, newer, sets, dicts, former)
     elif isinstance(value, Enum):
         return value
     elif isinstance(value, tuple):
-        if (parts := _replace_each(value, newer, sets, dicts)) is not value:
+        if (parts := _replace_each(value, newer, sets, dicts, former)) is not value:
             unknown, value = newer.get(id(value)), tuple.__new__(kind, parts)
             if unknown:
                 newer[id(value)] = value, *unknown[1:]
     else:
         for name in field_names(kind):
             if type(before := getattr(value, name, None)) not in _ATOMIC_TYPES:
-                after = replace_containers(before, newer, sets=sets, dicts=dicts)
+                after = replace_containers(before, newer, sets=sets, dicts=dicts, former=former)
                 if after is not before:
                     set_field(value, name, after)
     return value
 
 
-def _replace_each(parts: Any, newer: NewerFields, sets: bool, dicts: bool) -> Any:
+def _replace_each(parts: Any, newer: NewerFields, sets: bool, dicts: bool, former: list[ref[Any]] | None) -> Any:
     """Return a list of `parts` with their containers replaced, or `parts` itself if each stays the same object."""
     if _ATOMIC_TYPES.issuperset(map(type, parts)):
         return parts
-    new = [replace_containers(each, newer, sets=sets, dicts=dicts) for each in parts]
+    new = [replace_containers(each, newer, sets=sets, dicts=dicts, former=former) for each in parts]
     return parts if all(map(is_, new, parts)) else new
 
 
@@ -88,33 +97,6 @@ def has_derived_parts(value: Any) -> bool:
             parts += [getattr(part, name, None) for name in names]
         elif kind is list or kind is frozenset or isinstance(part, tuple):
             parts += part
-        elif not isinstance(part, Enum):
-            return True
-    return False
-
-
-def may_share_a_set(value: Any) -> bool:
-    """Return whether a decoded value has a set in two places, or an object that could hide a reference to one."""
-    parts, seen = [value], set[int]()
-    for part in parts:  # the list grows meanwhile
-        kind: Any = type(part)
-        if kind in _ATOMIC_TYPES:
-            continue
-        if (address := id(part)) in seen:  # lists, dicts and objects change in place, so they may be shared
-            if kind is set or kind is frozenset:
-                return True
-            if not isinstance(part, tuple):
-                continue
-        seen.add(address)
-        if kind is set or kind is list or kind is frozenset or isinstance(part, tuple):
-            parts += part
-        elif (names := _fields_without_other_slots(kind)) is not None:
-            attributes = getattr(part, "__dict__", {})
-            parts += attributes.values()
-            for name in names.difference(attributes):
-                parts.append(getattr(part, name, None))
-        elif kind in (dict, defaultdict, Counter):
-            parts += (*part, *part.values())
         elif not isinstance(part, Enum):
             return True
     return False

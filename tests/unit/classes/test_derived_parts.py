@@ -2,6 +2,7 @@
 
 import builtins
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
@@ -112,3 +113,37 @@ def test_index_of_a_sorted_list_refers_to_the_stored_objects():
 
     assert loaded == order
     assert all(loaded.by_sku[line.sku] is line for line in loaded.lines + loaded.parcels["first"])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_only_sorting_a_nested_list_warns_of_lost_changes(is_nested, caplog):
+    @dataclass
+    class Shelf:
+        rows: list[list[Line]]
+
+        def __post_init__(self):
+            (self.rows[0] if is_nested else self.rows).sort()
+
+    shelf = Shelf([[]])
+    shelf.rows = [[Line("c"), Line("b")], [Line("a")]]
+
+    assert StateCodec(Shelf, {}).normalized(shelf) == shelf
+    assert ("changes through them are lost" in caplog.text) == is_nested
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_argument_with_an_opaque_object_is_reloaded_only_if_that_holds_its_set(is_shared):
+    runs = []
+
+    @dataclass
+    class Post:
+        tags: set[str]
+
+        def __post_init__(self):
+            self.helper = SimpleNamespace(tags=self.tags if is_shared else None)
+            runs.append(1)
+
+    [post] = CallCodec(list[Post]).normalized([Post({"a"})])
+
+    assert (post.helper.tags is post.tags) == is_shared
+    assert len(runs) == 2 + is_shared
