@@ -73,12 +73,19 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
     What was sent stays as it is, because `__post_init__` may have changed it in `value`, and will run again.
     """
     kind: Any = type(value)
-    names = _computed_field_names(kind)
-    return _complete(sent, value, names) if names else sent
+    names = None if _has_post_init(kind) else _computed_field_names(kind)
+    return _complete(sent, value, names) if names is None or names else sent
 
 
-def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str]) -> Any:
-    """Do as `with_computed_defaults`, but search only the fields with these `names`."""
+@lru_cache(maxsize=1024)
+def _has_post_init(kind: type) -> bool:
+    """Return whether a class within `kind` has a `__post_init__`, which may convert a field to any other class."""
+    classes = [getattr(part, "cls", None) for part in _parts_within(_type_info(kind))]
+    return any(hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__") for cls in classes)
+
+
+def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str] | None) -> Any:
+    """Do as `with_computed_defaults`, but search only the fields with these `names`; None stands for all."""
     fields: dict[str, Any] = {}
     if isinstance(value, msgspec.Struct):
         fields = {each.encode_name: each for each in _struct_fields(type(value))}
@@ -103,7 +110,7 @@ def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str]) -> Any:
         is_needed = False
         for key, field in reversed([*(fields.items() if is_map else enumerate(fields.values(), has_tag))]):
             is_needed = field.default_factory not in _CONSTANT or (is_needed and not is_map)  # an array has no gaps
-            if key in items and field.name in names:
+            if key in items and (names is None or field.name in names):
                 items[key] = _complete(items[key], getattr(value, field.name), names)
             elif key not in items and is_needed:
                 items[key] = getattr(value, field.name)
@@ -112,7 +119,7 @@ def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str]) -> Any:
     return items if is_map else [items[key] for key in sorted(items)]
 
 
-def _complete_dict(sent: msgspec.Raw, value: dict[Any, Any], names: frozenset[str]) -> msgspec.Raw:
+def _complete_dict(sent: msgspec.Raw, value: dict[Any, Any], names: frozenset[str] | None) -> msgspec.Raw:
     """Do as `_complete` for a dict. Its keys stay encoded, because they may be objects."""
     is_map, parts = split_container(bytes(sent))
     positions = range(1, len(parts), 2) if is_map else range(len(parts))  # `__post_init__` may have indexed a list
