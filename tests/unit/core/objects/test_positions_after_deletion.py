@@ -28,3 +28,20 @@ async def test_old_positions_are_refused_although_their_writer_has_a_surviving_e
     await text.delete(2, context=after)
 
     assert await text.value() == "one"
+
+
+@story()
+async def test_union_of_concurrent_reads_after_a_deletion_is_accepted(lab, db):
+    for update in [("append", "old"), (DELETE,), ("append", "abcd")]:
+        lab.do("a", TEXT, *update)
+    lab.wait_converged()
+    lab.isolate("c")
+    lab.do("a", TEXT, "delete", 0)
+    lab.do("c", TEXT, "delete", 1)
+    one, other = (lab.objects(node).store.find(*TEXT).read_context() for node in "ac")
+    lab.heal()
+    lab.wait_converged()
+
+    await db.crdt(*TEXT).insert(1, "o", context=one.merge(other))
+
+    assert await db.crdt(*TEXT).value() == "cod"
