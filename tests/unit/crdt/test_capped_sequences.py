@@ -61,3 +61,12 @@ def test_collect_neither_loses_nor_reorders_concurrent_edits(seed):
         assert {*final} == alive
         for earlier in values:
             assert [each for each in earlier if each in final] == [each for each in final if each in earlier]
+
+
+def test_collect_makes_no_search_for_a_deleted_start_if_the_start_is_alive(monkeypatch):
+    monkeypatch.delattr("aegis_replication.crdt.sequence._drop_dead_head")
+    text = Text("a")
+    text.append("ab")
+    text.delete(1)
+
+    assert text.collect(text.context()) == 0
