@@ -4,6 +4,7 @@ import sys
 from unittest.mock import Mock
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from aegis_replication import testing
@@ -39,3 +40,17 @@ def test_pytest_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch
 
         with pytest.raises(Unusable):
             early.count()
+
+
+def test_pytest_starts_with_another_site_of_the_real_database_but_no_client_reaches_it(tmp_path, monkeypatch):
+    with override_settings(AEGIS_LOCATION=f"{tmp_path}?site=a", AEGIS_TEST_LOCATION=f"{tmp_path}?site=b"):
+        with monkeypatch.context() as before_pytest:
+            before_pytest.delenv("PYTEST_VERSION")
+            early = client()
+
+        testing.pytest_configure(Mock())
+
+        with pytest.raises(Unusable):
+            early.count()
+        with pytest.raises(ImproperlyConfigured, match="could change the real data"):
+            client()
