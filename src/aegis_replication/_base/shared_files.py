@@ -53,6 +53,7 @@ class SharedFiles:
         self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
         self.start_lock, self.log = f"{self.folder}/start.lock", f"{self.folder}/node.log"
         self.notes, self.changes = f"{self.folder}/notes", f"{self.folder}/changes"
+        self.lock = f"{root}/lock"
 
     @property
     def is_own(self) -> bool:
@@ -103,12 +104,13 @@ class SharedFiles:
         """Do as `hold`, for a process with other code. A node of release 0.4.0 takes note, but the result is None."""
         return self._keep_open(f"guest {node} {opened_ns}", _ANSWER_SECONDS)
 
-    def lifeline(self, seconds: float) -> socket.socket | None:
+    def lifeline(self, seconds: float, *, watches_lock: bool = False) -> socket.socket | None:
         """Ask the node to keep a change table, and return a socket that `is_silent` until the node ends.
 
-        Returns None if the node keeps none, or doesn't answer within `seconds`. Raises OSError.
+        Returns None if the node keeps none, or doesn't answer within `seconds`. Raises OSError. Below entry format 10,
+        the node accepts only a client that `watches_lock`.
         """
-        return self._keep_open("changes", min(seconds, _ANSWER_SECONDS))
+        return self._keep_open("changes lock" if watches_lock else "changes", min(seconds, _ANSWER_SECONDS))
 
     def _keep_open(self, request: str, seconds: float) -> socket.socket | None:
         """Send a control request, and return its connection if the node accepts it."""

@@ -9,11 +9,13 @@ from tests.support.virtual_time import run
 
 
 @pytest.mark.parametrize(("entry_format", "is_offered"), [(9, False), (10, True)])
-def test_table_needs_a_format_whose_readers_all_void_it(tmp_path, entry_format, is_offered):
+def test_table_needs_a_watched_lock_or_a_format_whose_readers_all_void_it(tmp_path, entry_format, is_offered):
     async def main():
         async with aegis.open(format_highest=entry_format) as db:
             await db.put("key", "value")
 
-            assert SharedChanges(db.node, str(tmp_path / "changes")).offer() == is_offered
+            changes = SharedChanges(db.node, str(tmp_path / "changes"))
+            assert changes.offer(watches_lock=True)
+            assert changes.offer() == is_offered
 
     run(main())

@@ -22,7 +22,7 @@ from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_e
 from aegis_replication._base.shared_files import Answer, SharedFiles
 from aegis_replication._base.system import local_sockets
 from aegis_replication._base.system.node_process import Spawned, user_id
-from aegis_replication._base.system.private_files import open_locked
+from aegis_replication._base.system.private_files import open_locked, open_unlinked
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.address_book import ClusterIdentity
@@ -30,7 +30,7 @@ from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
-from aegis_replication._client.sharing.repeats import RepeatedReads
+from aegis_replication._client.sharing.repeats import LockWatchingReads, RepeatedReads
 from aegis_replication._client.sharing.succession import Description, Order, has_code, is_earlier, order_for, will_do
 from aegis_replication._client.sharing.wishes import SOLE_CLASS, Wishes, supplied_code
 from aegis_replication.errors import (
@@ -305,12 +305,18 @@ def _description_of(answer: Answer) -> Description:
 def _open_repeats(files: SharedFiles, dialed: os.stat_result, seconds: float) -> RepeatedReads | None:
     """Return a RepeatedReads for the node whose socket is `dialed`; None if that isn't possible now. Blocks."""
     with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as on_failure:
-        if (lifeline := files.lifeline(seconds)) is not None:
+        deadline = time.monotonic() + seconds
+        make: Callable[[memoryview, socket.socket], RepeatedReads] = RepeatedReads
+        if (lifeline := files.lifeline(seconds)) is None and (seconds := deadline - time.monotonic()) > 0:
+            lock = on_failure.enter_context(open(files.lock, "rb", 0, opener=open_unlinked))
+            make = partial(LockWatchingReads, lock=lock, owner=lock.read())
+            lifeline = files.lifeline(seconds, watches_lock=True)
+        if lifeline is not None:
             on_failure.enter_context(lifeline)
             table = map_table(files.changes)
             if os.path.samestat(os.stat(files.clients), dialed):  # a replaced directory can have a second node
                 on_failure.pop_all()
-                return RepeatedReads(table, lifeline)
+                return make(table, lifeline)
     return None
 
 
