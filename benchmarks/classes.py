@@ -28,8 +28,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from classes_loads import CALLERS, COMMANDS, FILLS, QUERIES
-from report import parse_checkout
+from helpers.classes_loads import CALLERS, COMMANDS, FILLS, QUERIES
+from helpers.report import parse_checkout
 
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, free_ports
 
@@ -54,7 +54,7 @@ def environment_of(source: Path) -> dict[str, str]:
 def measuring_process(source: Path, directory: Path, *url: str) -> Iterator[Ask]:
     """Run classes_loads.py in `directory`, and kill it afterwards."""
     with subprocess.Popen(
-        [sys.executable, str(HERE / "classes_loads.py"), *url],
+        [sys.executable, str(HERE / "helpers" / "classes_loads.py"), *url],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -77,7 +77,7 @@ def measuring_process(source: Path, directory: Path, *url: str) -> Iterator[Ask]
 @contextmanager
 def three_nodes(source: Path, options: argparse.Namespace) -> Iterator[tuple[LocalProcesses, Ask]]:
     """Run three nodes with the classes, and a client."""
-    classes = ["--machine", "classes_loads:Account", "--machine", "classes_loads:Ledger"]
+    classes = ["--machine", "helpers.classes_loads:Account", "--machine", "helpers.classes_loads:Ledger"]
     with (
         tempfile.TemporaryDirectory(prefix="classes-", dir=options.data) as directory,
         LocalProcesses(

@@ -29,7 +29,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from peers import START_SECONDS_MAX, Etcd
+from helpers.peers import START_SECONDS_MAX, Etcd
 
 import aegis_replication as aegis
 from aegis_replication._tools.bench.kv import KvBench, measure

@@ -10,17 +10,14 @@ it is also measured with one transaction per change.
 
 import gc
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-from aegis_replication.crdt import Delta, LWWMap, ORMap, ORSet, Text
+from helpers.report import options, ratio_of, report
 
-sys.path.insert(0, str(Path(__file__).parent))
-from report import options, ratio_of, report
+from aegis_replication.crdt import Delta, LWWMap, ORMap, ORSet, Text
 
 GROWTH = [100, 1_000, 10_000, 100_000, 1_000_000]
 

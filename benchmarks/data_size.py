@@ -31,9 +31,9 @@ from random import Random
 from statistics import mean, median
 from typing import Any
 
-from growth_plot import draw
-from peers import Etcd
-from usage import cpu_seconds, peak_resident_bytes
+from helpers.growth_plot import draw
+from helpers.peers import Etcd
+from helpers.usage import cpu_seconds, peak_resident_bytes
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses

@@ -21,10 +21,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
-from embedded_loads import ROWS, VALUE
-from report import parse_checkout
+from helpers.embedded_loads import ROWS, VALUE
+from helpers.report import parse_checkout
 
-WORKER_COMMAND = [sys.executable, str(Path(__file__).resolve().with_name("embedded_loads.py"))]
+WORKER_COMMAND = [sys.executable, str(Path(__file__).resolve().parent / "helpers" / "embedded_loads.py")]
 SQLITE, OURS = "SQLite", "aegis"
 
 Samples = dict[str, dict[str, list[float]]]  # seconds per call, by row and contender

@@ -20,8 +20,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import sql_loads
-from sql_loads import ENGINE, KEY_BYTES, ON_THE_LOOP, VALUE_BYTES, WITHOUT_READERS, Execute
+from helpers import sql_loads
+from helpers.sql_loads import ENGINE, KEY_BYTES, ON_THE_LOOP, VALUE_BYTES, WITHOUT_READERS, Execute
 
 from aegis_replication import Client, connect
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
@@ -79,7 +79,7 @@ def _contenders(parts: list[str], seconds: int) -> list[tuple[str, Callable[[Pat
         found.append(("engine", partial(_sql_rates, ENGINE, 1, HEAVY, seconds)))
         found.append(("no readers", partial(_sql_rates, WITHOUT_READERS, 1, HEAVY, seconds)))
     if "duckdb" in parts and find_spec("duckdb"):
-        import duckdb_rates
+        from helpers import duckdb_rates
 
         loads = ["rows of bulk loads", "analytic queries"]
         found.append(("engine", lambda root: dict(zip(loads, duckdb_rates.on_a_node(root), strict=True))))

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 
-from peers import Etcd
+from helpers.peers import Etcd
 
 from aegis_replication._gateway.json_codec import format_response
 from aegis_replication._gateway.schema import pb

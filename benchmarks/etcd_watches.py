@@ -23,8 +23,8 @@ from pathlib import Path
 
 import grpc
 from etcd_gateway import etcd, gateway
-from peers import Etcd
-from usage import cpu_seconds
+from helpers.peers import Etcd
+from helpers.usage import cpu_seconds
 
 from aegis_replication._gateway.schema import pb
 

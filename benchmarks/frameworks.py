@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 from statistics import median
 
-from peers import HOST, Redis, free_ports
+from helpers.peers import HOST, Redis, free_ports
 
 from aegis_replication import sync
 
@@ -77,7 +77,7 @@ class Site:
             **os.environ,
             "BENCH_URL": url,
             "BENCH_DIRECTORY": str(directory),
-            "DJANGO_SETTINGS_MODULE": "frameworks_site",
+            "DJANGO_SETTINGS_MODULE": "helpers.frameworks_site",
         }
         self._starts.touch()
         (self._port,) = free_ports(1)

@@ -20,10 +20,10 @@ from importlib.util import find_spec
 from statistics import median
 from typing import Any, NamedTuple
 
-from python_clients import TIMEOUT_SECONDS
+from helpers.python_clients import TIMEOUT_SECONDS
+from helpers.ycsb_stores import postgres_connections
 from transfers import Figures, measure
 from ycsb import INITDB, servers_of
-from ycsb_stores import postgres_connections
 
 import aegis_replication as aegis
 from aegis_replication.cli.loops import run

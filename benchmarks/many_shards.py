@@ -26,9 +26,9 @@ from statistics import fmean, median, quantiles
 from typing import NamedTuple
 
 from engine_rates import QUICK, TIMEOUT_SECONDS, WARM_UP_SECONDS, call_rate, sql_rate
-from report import parse_checkout
-from sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, ON_THE_LOOP, VALUE_BYTES, Execute
-from usage import cpu_seconds
+from helpers.report import parse_checkout
+from helpers.sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, ON_THE_LOOP, VALUE_BYTES, Execute
+from helpers.usage import cpu_seconds
 
 from aegis_replication import Client, connect
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding

@@ -8,12 +8,12 @@ Peers that aren't installed are left out and named (`make bench-peers` installs 
 
 import gc
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from importlib import import_module
-from pathlib import Path
 from typing import Any
+
+from helpers.report import options, ratio_of, report
 
 from aegis_replication.hash import (
     AnchorHash,
@@ -25,9 +25,6 @@ from aegis_replication.hash import (
     RendezvousHash,
 )
 from aegis_replication.hash.arrays import jump_array
-
-sys.path.insert(0, str(Path(__file__).parent))
-from report import options, ratio_of, report
 
 NODE_COUNT = 10
 NODES = [f"node-{index}" for index in range(NODE_COUNT)]

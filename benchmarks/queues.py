@@ -38,8 +38,8 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import msgspec
+from helpers.peers import HOST, Redis
 from indexes import expect, postgres_programs, say
-from peers import HOST, Redis
 from transfers import postgres_server
 
 import aegis_replication as aegis

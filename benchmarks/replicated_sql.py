@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from sql_loads import CREATE, ENGINE, VALUE_BYTES, Execute, new_insert
-from usage import peak_resident_bytes
+from helpers.sql_loads import CREATE, ENGINE, VALUE_BYTES, Execute, new_insert
+from helpers.usage import peak_resident_bytes
 
 from aegis_replication import Client, Sharding, connect
 from aegis_replication._tools.harness.processes import LocalProcesses

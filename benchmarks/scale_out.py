@@ -14,9 +14,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from growth_plot import draw
-from io_costs import measure_io
-from modeled_cluster import WARM_UP_BUSY_REQUESTS, Scenario, simulate
+from helpers.growth_plot import draw
+from helpers.io_costs import measure_io
+from helpers.modeled_cluster import WARM_UP_BUSY_REQUESTS, Scenario, simulate
 from msgspec.structs import asdict, replace
 
 from aegis_replication import Sharding

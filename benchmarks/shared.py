@@ -33,7 +33,7 @@ from random import Random
 from statistics import median
 from typing import NamedTuple
 
-from embedded_loads import REPLACE, SELECT, VALUE, WARM_UP_SHARE, grow_wal, open_sqlite
+from helpers.embedded_loads import REPLACE, SELECT, VALUE, WARM_UP_SHARE, grow_wal, open_sqlite
 
 from aegis_replication import sync
 

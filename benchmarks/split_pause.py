@@ -17,7 +17,7 @@ from itertools import product
 from pathlib import Path
 from random import Random
 
-from growth_plot import Series, draw
+from helpers.growth_plot import Series, draw
 
 import aegis_replication as aegis
 from aegis_replication import Client

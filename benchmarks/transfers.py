@@ -40,7 +40,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeAlias
 
-from growth_plot import Series, draw
+from helpers.growth_plot import Series, draw
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports, local_sharding

@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from peers import Etcd
+from helpers.peers import Etcd
 
 from aegis_replication._tools.bench.kv import KvBench, run_kv
 

@@ -27,15 +27,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from bar_chart import Bars, draw_bars
-from peers import HOST, Etcd, Nats, Redis, Servers
-from python_clients import CALLS_MAX, VALUE
-from report import parse_checkout
+from helpers.bar_chart import Bars, draw_bars
+from helpers.peers import HOST, Etcd, Nats, Redis, Servers
+from helpers.python_clients import CALLS_MAX, VALUE
+from helpers.report import parse_checkout
 
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports, local_sharding
 from aegis_replication.transport.kinds import TransportKind
 
-CLIENT_COMMAND = [sys.executable, str(Path(__file__).resolve().with_name("python_clients.py"))]
+HERE = Path(__file__).resolve().parent
 START_SECONDS_MAX = 120.0
 NOTES = [
     "aegis and etcd: three nodes; a majority flushes each write, and reads are linearizable.",
@@ -127,13 +127,15 @@ def client_process(
     client: str, address: str, directory: Path, environment: Mapping[str, str]
 ) -> Iterator["subprocess.Popen[str]"]:
     """Run python_clients.py in `directory`, and kill it afterwards."""
+    variables = {**os.environ, **environment}
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, (variables.get("PYTHONPATH"), str(HERE))))
     with subprocess.Popen(
-        [*CLIENT_COMMAND, client, address],
+        [sys.executable, "-m", "helpers.python_clients", client, address],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
         cwd=directory,
-        env={**os.environ, **environment},
+        env=variables,
     ) as process:
         try:
             yield process

@@ -50,10 +50,10 @@ from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
-from peers import HOST, Etcd
+from helpers.peers import HOST, Etcd
+from helpers.ycsb_stores import FIELDS, Record, Store, aegis_stores, etcd_stores, postgres_stores
 from transfers import Figures, measure, postgres_server
 from versus_python import Started, aegis_nodes, peer_servers
-from ycsb_stores import FIELDS, Record, Store, aegis_stores, etcd_stores, postgres_stores
 
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.output import print_rows

@@ -201,7 +201,7 @@ def test_docs_and_examples_show_no_internal_path():
 
 
 def test_project_uses_no_old_import_path():
-    used = paths_in("*.md", "docs/**/*.md", "examples/*.py", "benchmarks/*.py", "tools/*.py", "src/**/*.py")
+    used = paths_in("*.md", "docs/**/*.md", "examples/*.py", "benchmarks/**/*.py", "tools/*.py", "src/**/*.py")
 
     old = [(path, file) for path, file in used if any(is_moved(path.rsplit(".", cut)[0]) for cut in range(4))]
 

@@ -11,8 +11,8 @@ from aegis_replication import Sharding
 
 sys.path.insert(0, BENCHMARKS := str(Path(__file__).parents[2] / "benchmarks"))
 try:
-    from modeled_cluster import Scenario, simulate
-    from virtual_time import START_SECONDS, Cost, IoCosts, Process, World
+    from helpers.modeled_cluster import Scenario, simulate
+    from helpers.virtual_time import START_SECONDS, Cost, IoCosts, Process, World
 finally:
     sys.path.remove(BENCHMARKS)
 

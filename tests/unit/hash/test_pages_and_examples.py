@@ -56,7 +56,7 @@ def test_growth_plot_is_well_formed_svg() -> None:
     sys.path.insert(0, str(ROOT / "benchmarks"))
     from xml.etree import ElementTree
 
-    from growth_plot import draw
+    from helpers.growth_plot import draw
 
     drawn = draw("cost", "size", "ns", {"one": [(100, 5.0), (1_000_000, 50.0)], "two": [(100, 7.0), (1_000_000, 49.0)]})
 

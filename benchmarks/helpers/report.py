@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from growth_plot import Series, draw
+
+from helpers.growth_plot import Series, draw
 
 
 def options(description: str, *, keys: int, rounds: int) -> argparse.Namespace:

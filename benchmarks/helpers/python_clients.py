@@ -1,6 +1,6 @@
 """The client process of versus_python.py: one Python program that calls one store, with tasks or threads.
 
-    python benchmarks/python_clients.py CLIENT ADDRESS
+    PYTHONPATH=benchmarks python -m helpers.python_clients CLIENT ADDRESS
 
 The process reads requests for a load as lines of JSON, and answers each with a line of measurements.
 It uses only the public API of aegis_replication, so that it also runs with older checkouts.
@@ -19,7 +19,7 @@ from itertools import cycle
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from usage import cpu_seconds
+from helpers.usage import cpu_seconds
 
 VALUE = bytes(range(256))
 KEYS = [b"key-%08d" % number for number in range(10_000)]

@@ -20,9 +20,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from usage import cpu_seconds
-
 from aegis_replication._tools.harness.processes import free_ports
+from helpers.usage import cpu_seconds
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 300.0

@@ -21,7 +21,6 @@ from statistics import mean
 from unittest.mock import patch
 
 import msgspec
-from virtual_time import IoCosts, Port, Process, World
 
 from aegis_replication import Client, Sharding
 from aegis_replication._client.client import TcpDialer
@@ -35,6 +34,7 @@ from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity
 from aegis_replication.storage.memory import MemoryStorage
+from helpers.virtual_time import IoCosts, Port, Process, World
 
 KEYS = 100_000
 HOT_KEYS = range(40_000, 41_000)
@@ -86,11 +86,14 @@ class Result(msgspec.Struct, frozen=True):
 
 def simulate(scenario: Scenario) -> list[Result]:
     """Return the result of `scenario`, and a second one if it loses a node. Runs in a process with virtual clocks."""
-    program = "import virtual_time; virtual_time.install_clocks(); import modeled_cluster; modeled_cluster.main()"
+    program = (
+        "from helpers.virtual_time import install_clocks; install_clocks(); "
+        "from helpers.modeled_cluster import main; main()"
+    )
     output = subprocess.check_output(
         [sys.executable, "-c", program],
         input=msgspec.json.encode(scenario),
-        cwd=Path(__file__).parent,
+        cwd=Path(__file__).parents[1],
         env=os.environ | {"PYTHONHASHSEED": "0"},
     )
     return msgspec.json.decode(output, type=list[Result])

@@ -13,12 +13,11 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean, median
 
-from virtual_time import Cost, IoCosts
-
 from aegis_replication.log import Kind, LogWrite
 from aegis_replication.log.frames import make_entry
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
+from helpers.virtual_time import Cost, IoCosts
 
 SMALL_BYTES, LARGE_BYTES = 256, 32 * 1024
 SAMPLES = 400

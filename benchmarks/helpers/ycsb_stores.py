@@ -9,10 +9,10 @@ from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import astuple
-from peers import START_SECONDS_MAX
-from python_clients import TIMEOUT_SECONDS
 
 import aegis_replication as aegis
+from helpers.peers import START_SECONDS_MAX
+from helpers.python_clients import TIMEOUT_SECONDS
 
 FIELDS = 10
 COLUMNS = [f"field{number}" for number in range(FIELDS)]

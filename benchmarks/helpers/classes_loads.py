@@ -14,10 +14,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from itertools import count, takewhile
 from typing import Any, NamedTuple
 
-from embedded_loads import KEYS, VALUE, WARM_UP_SHARE, Shelf, Stopwatch, timed
-
 import aegis_replication as aegis
 from aegis_replication import sync
+from helpers.embedded_loads import KEYS, VALUE, WARM_UP_SHARE, Shelf, Stopwatch, timed
 
 CALLERS = 64
 INSTANCES = 1_000

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from growth_plot import text
+from helpers.growth_plot import text
 
 LABEL_WIDTH, PANEL_WIDTH, NUMBER_WIDTH, ROW_HEIGHT, MARGIN = 290, 200, 68, 21, 16
 HIGHLIGHT_COLOR, PLAIN_COLOR = "#0072B2", "#A8AFB7"

@@ -13,7 +13,7 @@ from aegis_replication import ReplicaInfo
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import DurableCommandMachine, SessionRows
 
-EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 sys.path.append(str(EXAMPLES))
 from sql_engine import Execute as Execute  # noqa: E402
 from sql_engine import Select, SqlEngine  # noqa: E402

@@ -59,7 +59,7 @@ def hit(request: HttpRequest, strategy: str) -> HttpResponse:
 
 def enqueue(request: HttpRequest) -> HttpResponse:
     """Enqueue a task that records how long it has waited."""
-    from frameworks_tasks import record_start  # a task needs the settings, which this module is still defining
+    from helpers.frameworks_tasks import record_start  # a task needs the settings, which this module is still defining
 
     record_start.enqueue(time.monotonic())
     return HttpResponse()

@@ -15,7 +15,7 @@ import duckdb
 from aegis_replication import sync
 from aegis_replication._tools.harness.processes import LocalProcesses
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "examples"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "examples"))
 import duckdb_engine
 from duckdb_engine import CONFIG, Create, Load, Select
 

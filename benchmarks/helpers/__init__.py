@@ -1,0 +1,1 @@
+"""The loads, servers and plots that the programs of benchmarks/ share or start."""
