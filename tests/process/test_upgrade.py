@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status, local_sharding
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
+from tests.support import variants
 from tests.support.copies import compare_replicas
 from tests.support.waiting import start_all
 
@@ -27,6 +29,8 @@ HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
 RELEASE = "6b86c63"  # the last one without watches and leases
 EARLIER = {"0.4.0": ("e7efbc8d", 11), "0.5.0": ("bb1a3a88", 12)}  # the commit and the entry format of each
+ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
+MACHINES = {"accounts": "sqlite_machine:accounts", **ENGINES}
 
 
 async def until(what: str, is_true) -> None:
@@ -195,19 +199,32 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-@pytest.mark.parametrize(("kind", "shards"), [("keys", None), ("keys", 3), ("accounts", None)])
-@pytest.mark.parametrize("version", EARLIER)
+@pytest.mark.parametrize(
+    ("version", "kind", "shards"),
+    [
+        ("0.5.0", "keys", None),
+        ("0.5.0", "keys", 3),
+        ("0.5.0", "accounts", None),
+        ("0.5.0", "plain", None),
+        ("0.5.0", "transactional", 3),
+        *variants.long(("0.4.0", "keys", None), ("0.4.0", "keys", 3), ("0.4.0", "accounts", None)),
+    ],
+)
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
     version, kind, shards, tmp_path, monkeypatch, unpack_release
 ):
     commit, old_format = EARLIER[version]
     source, examples = unpack_release(commit) / "src", unpack_release(commit) / "examples"
     monkeypatch.chdir(examples)  # upgraded nodes also run the released machine
+    environment = {"PYTHONPATH": str(source)}
+    if kind in ENGINES:
+        shutil.copy(Path(__file__).with_name("counting_engines.py"), examples)
+        environment["AEGIS_RAFT__SNAPSHOT_THRESHOLD"] = "300"  # so that each release starts from the other's snapshots
     with LocalProcesses(
         tmp_path / "cluster",
         sharding=local_sharding(shards, 3),
-        options=["--state-machine", "sqlite_machine:accounts"] if kind == "accounts" else [],
-        environment={"PYTHONPATH": str(source)},
+        options=["--state-machine", MACHINES[kind]] if kind in MACHINES else [],
+        environment=environment,
     ) as cluster:
         cluster.start_and_wait()
         cluster.wait_caught_up()
