@@ -71,7 +71,7 @@ QUICK := $(if $(filter tests tests/,$(TESTS)),--quick,-m 'not long')
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-costs test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-networks check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-costs test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-networks check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site dist clean
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
 test test-long test-costs test-released test-newest: export PYTHONHASHSEED ?= 0
@@ -240,6 +240,14 @@ site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a bro
 	rm -rf site
 	$(BIN)/sphinx-build --quiet --jobs auto --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
 	@echo "Open site/index.html"
+
+# The wheel is built from the archive, so it lacks whatever the archive lacks.
+dist: install ## build the source archive and the wheel in dist/, and run the README's examples from that wheel
+	rm -rf dist
+	$(BIN)/hatchling build --target sdist
+	$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation \
+		--no-cache-dir --wheel-dir dist dist/*.tar.gz
+	$(BIN)/pytest -v --exitfirst tests/external/wheel
 
 scenarios: install ## rewrite the expected halves of tests/scenarios; review the diff
 	$(BIN)/pytest tests/scenarios --rewrite

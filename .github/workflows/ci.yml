@@ -3,6 +3,7 @@ name: CI
 on:
   push:
     branches: [main]
+    tags: ["v*"]
   pull_request:
   workflow_dispatch:
 
@@ -44,6 +45,13 @@ jobs:
         if: matrix.part == 'windows'
         uses: mamba-org/setup-micromamba@v3
       - run: bash .ci/run ${{ matrix.part }}
+      - name: Keep the source archive and the wheel of a release
+        if: matrix.part == 'check' && github.ref_type == 'tag'
+        uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: dist/
+          if-no-files-found: error
 
   test:
     name: make test (${{ matrix.os }}, Python ${{ matrix.python }})

@@ -17,10 +17,10 @@ DOCS = Path(__file__).parents[2] / "docs"
 class Project:
     """A reader's directory. Its commands inherit no settings, so they can't reach the developer's own clusters."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, python: Path = Path(sys.executable)) -> None:
         self.directory = directory
         self.environment = {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PATH": f"{python.parent}:{os.environ['PATH']}",
             "TMPDIR": str(directory),
             "XDG_RUNTIME_DIR": str(directory),
         }

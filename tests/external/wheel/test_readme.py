@@ -1,0 +1,90 @@
+"""The README's examples work from the installed wheel as the page shows, on free ports."""
+
+import json
+import re
+import runpy
+from pathlib import Path
+
+from tests.support.free_ports import addresses
+from tests.support.waiting import HUNG_SECONDS, until
+from tools.site.blocking import FENCE
+
+README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+SECTION = README.partition("\n## Build your own database\n")[2].partition("\n## ")[0]
+ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
+
+
+def blocks(text: str, label: str = ".*") -> list[str]:
+    """Return the fenced blocks whose label matches a pattern."""
+    return [block["text"] for block in FENCE.finditer(text) if re.fullmatch(label, block["label"])]
+
+
+def commands(session: str) -> list[str]:
+    return re.findall(r"^\$ (.*)", session, re.MULTILINE)
+
+
+def output(session: str) -> str:
+    return re.sub(r"^\$ .*\n", "", session, flags=re.MULTILINE)
+
+
+def test_package_and_command_come_from_the_wheel(project, python):
+    found = project.run("command -v aegis; python -c 'import aegis_replication as a; print(a.__file__)'").stdout
+
+    assert [Path(path).is_relative_to(python.parents[1]) for path in found.splitlines()] == [True, True]
+
+
+def test_programs_print_what_is_shown(project):
+    programs = blocks(README, "python")
+    assert programs
+
+    for program, shown in zip(programs, blocks(README, "text output"), strict=True):
+        (project.directory / "example.py").write_text(program)
+        ended = project.run("python example.py")
+
+        assert (ended.returncode, ended.stdout) == (0, shown)
+
+
+def test_demo_answers_after_a_kill(project):
+    [session] = [block for block in blocks(README, "console") if "$ aegis demo kill" in block]
+    log = project.start("aegis demo -o jsonl")
+    until("the demo lists its nodes", lambda: log().count("}\n") == 3)
+    nodes = [json.loads(line) for line in log().splitlines() if line.startswith("{")]
+    project.environment["AEGIS_ENDPOINTS"] = ",".join(node["clients"] for node in nodes)
+    project.environment["AEGIS_TIMEOUT"] = str(HUNG_SECONDS)
+
+    ended = project.run(" && ".join(commands(session)))
+
+    assert (ended.returncode, ended.stdout) == (0, output(session))
+
+
+def test_engine_runs_on_three_nodes_and_survives_a_kill(project):
+    shown = sorted(set(ADDRESS.findall(SECTION)))
+    free = dict(zip(shown, addresses(len(shown))))
+    source, session = blocks(ADDRESS.sub(lambda match: free[match[0]], SECTION))
+    peers, *starts, vote, kill, vote_again, _ = commands(session)
+    (project.directory / "votes.py").write_text(source)
+    project.environment["PEERS"] = peers.removeprefix("PEERS=")
+    project.environment["AEGIS_ENDPOINTS"] = re.search(r'"aegis://(.*)"', source)[1]
+    for start in starts:
+        project.start(start.removesuffix("&"))
+    until("the cluster is healthy", lambda: project.run("aegis status").returncode == 0)
+
+    printed = project.run(vote).stdout
+    project.run(kill.replace("$!", str(project.processes[-1].pid)))
+    until("the node has ended", lambda: project.processes[-1].poll() is not None)
+    printed += project.run(vote_again).stdout
+
+    assert printed == output(session)
+
+
+def test_engine_continues_from_its_checkpoint(tmp_path):
+    (tmp_path / "votes.py").write_text(blocks(SECTION)[0])
+    votes = runpy.run_path(str(tmp_path / "votes.py"))
+    engine, copy, tea = votes["Votes"](), votes["Votes"](), votes["Vote"]("tea")
+    engine.open(tmp_path)
+    engine.vote(tea)
+
+    engine.checkpoint(tmp_path)
+    copy.open(tmp_path)
+
+    assert copy.vote(tea) == 2
