@@ -140,7 +140,7 @@ class InvariantChecker:
         """Check that `target` knows coalesced heartbeats, and check each item as a message of its group."""
         if not self.hosts[target].peer_info.features & COALESCES_HEARTBEATS:
             detail = f"{host.node} sends {type(message).__name__} to {target}"
-            raise InvariantBroken("sent a message that the peer's version can't decode", detail)
+            raise InvariantBroken("no message that its receiver doesn't know", detail)
         for group, item in expand(message):
             self._check_sent(host, target, group, item)
 
@@ -327,7 +327,7 @@ class InvariantChecker:
             for pending, returned in sorted(answered, key=lambda each: self._apply_position(each[0])):
                 if latest is not None and returned < latest.called:
                     raise InvariantBroken(
-                        "linearizability violated",
+                        "effects in the order of real time",
                         f"group {group}: {pending.asked.body!r:.150} was over before {latest.asked.body!r:.150} was "
                         "asked for, and has its effect after it",
                     )

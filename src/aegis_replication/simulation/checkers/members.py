@@ -70,13 +70,11 @@ class MembersChecker:
         """Check that a leadership transfer's target has caught up (thesis §3.10), and `target` supports `message`."""
         if isinstance(message, EntriesWanted) and self._format_highest(target) < FORMAT_NEEDED:
             raise self._broken(
-                "sent a message that the peer's version can't decode",
+                "no message that its receiver doesn't know",
                 f"{node} asks {target} for damaged entries, which knows format {self._format_highest(target)}",
             )
         if isinstance(message, ComparisonMessage) and self._format_highest(target) < FORMAT_EFFECTS:
-            raise self._broken(
-                "sent a message that the peer's version can't decode", f"{node} compares states with {target}"
-            )
+            raise self._broken("no message that its receiver doesn't know", f"{node} compares states with {target}")
         if isinstance(message, TimeoutNow):
             role, last_index = replica.raft.current_role, replica.raft.log.last_index
             held = role.replication.matches.get(target, 0) if isinstance(role, Leader) else last_index
