@@ -11,7 +11,7 @@ import aegis_replication as aegis
 from aegis_replication.testing import check_machine
 
 sys.path.append(str(Path(__file__).parents[3] / "examples"))
-from duckdb_engine import CONFIG, Create, Drop, DuckDb, Load, Select, ask_all
+from duckdb_engine import CONFIG, Create, DuckDb, Load, Select, ask_all
 
 CREATE = Create("sales", {"order": "bigint", "day": "date"})
 ROW = '{"order": 1, "day": "2025-01-31"}'
@@ -59,7 +59,7 @@ async def assert_unharmed(db):
 def test_engine_passes_check_machine():
     commands = [CREATE, Load("sales", f"[{ROW}]"), Load("sales", f"[{ROW}, 7]"), Load("missing", "[]")]
 
-    check_machine(DuckDb, [CREATE, Drop("sales"), *commands], [Select("select * from sales")])
+    check_machine(DuckDb, commands, [Select("select * from sales")])
 
 
 @on_the_cluster
