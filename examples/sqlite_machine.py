@@ -93,6 +93,7 @@ class Accounts(DurableCommandMachine):
 
     def _connect(self) -> sqlite3.Connection:
         db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+        db.execute("pragma fullfsync = on")  # otherwise a flush on macOS stops at the drive's cache
         # With a write-ahead log a crash takes away the last transactions, whole ones; `sync` flushes it.
         db.execute("pragma journal_mode = wal")
         db.execute("pragma synchronous = normal")

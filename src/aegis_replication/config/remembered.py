@@ -4,7 +4,6 @@ Peers dial the address of the last start. A node that came up at the default add
 """
 
 import contextlib
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication._base.paths import directory_of as directory_of
+from aegis_replication._base.system.files import sync_with_metadata
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.storage.base import Identity
@@ -78,7 +78,7 @@ def replace_file(path: Path, line: bytes, *, durable: bool = True) -> None:
             file.write(line + b"\n")
             if durable:
                 file.flush()
-                os.fsync(file.fileno())
+                sync_with_metadata(file.fileno())
         temporary.replace(path)
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, Self
 
 from aegis_replication._base.ids import parse_node_id
+from aegis_replication._base.system.files import sync_with_metadata
 from aegis_replication._base.system.key_files import copy_access
 from aegis_replication._base.system.private_files import make_private_directory
 from aegis_replication.errors import ConfigError, InvalidArgument, StorageError
@@ -262,7 +263,7 @@ def _save_certificate(
                     _copy_access(target, Path(file.name))  # before the write, because it also copies the times
                     file.write(content)
                     file.flush()
-                    os.fsync(file.fileno())
+                    sync_with_metadata(file.fileno())
             if verify:
                 verify(Path(aside, path.name))
             for target in files:

@@ -29,6 +29,7 @@ pwritev = _system.pwritev
 allocate = _system.allocate
 forget_cached = _system.forget_cached
 sync_descriptor = _system.sync_descriptor
+sync_with_metadata = _system.sync_with_metadata
 open_to_sync = _system.open_to_sync
 sync_directory = _system.sync_directory
 replace = _system.replace

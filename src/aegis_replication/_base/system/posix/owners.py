@@ -4,6 +4,8 @@ import os
 import stat
 import sys
 
+from aegis_replication._base.system.posix import files
+
 assert sys.platform != "win32"
 
 
@@ -32,6 +34,6 @@ def hand_over(parent: int, name: str, owner: os.stat_result) -> None:
             hand_over(descriptor, child, owner)
         if found.st_uid == 0 and (is_directory or found.st_nlink == 1):
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
-            os.fsync(descriptor)
+            files.sync_with_metadata(descriptor)
     finally:
         os.close(descriptor)

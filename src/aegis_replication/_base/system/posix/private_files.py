@@ -5,6 +5,8 @@ import fcntl
 import os
 import sys
 
+from aegis_replication._base.system.posix import files
+
 assert sys.platform != "win32"
 
 
@@ -18,7 +20,7 @@ def flush_name(path: str) -> None:
     with contextlib.suppress(PermissionError):  # the parent may be writable, but not readable
         descriptor = os.open(os.path.dirname(path), os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            files.sync_with_metadata(descriptor)
         finally:
             os.close(descriptor)
 

@@ -166,6 +166,10 @@ def sync_descriptor(descriptor: int) -> None:
     _flush_file(msvcrt.get_osfhandle(descriptor))  # `os.fsync` would report every failure as EBADF
 
 
+def sync_with_metadata(descriptor: int) -> None:
+    sync_descriptor(descriptor)
+
+
 def sync_directory(descriptor: int) -> None:
     """Do nothing: `replace` writes through to the disk, and flushing a new file flushes its name."""
 
