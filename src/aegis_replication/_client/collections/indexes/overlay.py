@@ -76,6 +76,11 @@ def overlaid(query: Query, paging: Paging, found: Matches, marked: list[Match]) 
         following = min((each for each in marked if end <= each.position), key=lambda each: each.position, default=None)
         if following and following.holder is not None and index.stored_entry_of(following.stored) < end:
             end += _HOLDER_TAG + _digest(following.holder)
+    elif (final := next((each for each in marked if each.position == end), None)) and final.holder is not None:
+        shared = index.stored_entry_of(final.stored)
+        # The tag raises a cursor, so it goes on the lowest one that has the same records below it.
+        below = max([shared, *(each.position for each in marked if each.position < final.position)])
+        end = below + b"\0" + _HOLDER_TAG + _digest(final.holder)
     return items, len(items), end
 
 
