@@ -82,6 +82,7 @@ class SharedDialer(TcpDialer):
             None  # tells the node that this process has its code, or is a guest
         )
         self._is_guest = False
+        self._suitable_node = 0  # the number of the last node that this process has started, or decided to use
         self._dialed: os.stat_result | None = None  # the socket of the node that the client's requests go to
         self.repeats: RepeatedReads | None = None  # of that node
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
@@ -98,6 +99,7 @@ class SharedDialer(TcpDialer):
                     on_error.enter_context(connected)
                     if self._is_guest:  # the node may have disconnected its clients just before this one connected
                         await self.ensure_node()
+                    await run_in_thread(self._require_suitable_node)
                     on_error.pop_all()
                 connection = await connect_socket(connected, self.files.root, self._hello, on_replies, on_lost)
             if connection.hello.origin and self.identity.cluster_id not in (0, connection.hello.origin):
@@ -213,16 +215,26 @@ class SharedDialer(TcpDialer):
                 await self.supply({cls})
         self.failure, self._has_served = None, True
 
+    def _announce(self) -> Answer | None:
+        """Announce this client to the running node, if any, and return its answer. Blocks, and raises OSError."""
+        return self.files.ask("connect classes" if self._wishes.code.classes else "connect plain")
+
+    def _require_suitable_node(self) -> None:
+        """Raise Unavailable if the node was replaced since `ensure_node`, as during a pause of this process. Blocks."""
+        if (answer := self._announce()) is None or answer.node != self._suitable_node:
+            raise Unavailable(f"the node of {self.files.root} was replaced, or doesn't answer: try again")
+
     def _plan(self) -> _Plan | None:
         """Return the node to start; None if the running one is to be used. Blocks, and raises OSError."""
         own, root, running, self._is_guest = self._wishes, self.files.root, None, False
-        answer = self.files.ask("connect classes" if own.code.classes else "connect plain")
+        answer = self._announce()
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
         if answer is not None and not answer.is_stopping:
             running = _description_of(answer)
             if own.are_settings_met_by(running.wishes) and has_code(own.code, running):
                 self._hold_code(answer.node, own.opened_ns)
+                self._suitable_node = answer.node
                 return None
             if running.wishes == self._tolerated or (own.are_settings_met_by(running.wishes) and will_do(own, running)):
                 if own.code.classes and running.wishes.code.is_of_application():
@@ -230,6 +242,7 @@ class SharedDialer(TcpDialer):
                     self._keep_hold(self.files.visit(answer.node, min(own.opened_ns, running.wishes.code.opened_ns)))
                 elif own.code.classes:  # its own can't start. Without a date, the hold keeps out no other code.
                     self._hold_code(answer.node, 0)
+                self._suitable_node = answer.node
                 return None
             if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
                 if (stopped := self.files.stop()) is not None and not stopped.is_stopping:
@@ -281,6 +294,7 @@ class SharedDialer(TcpDialer):
                     launch = Launch(self.files, replace(order, owner=owner, is_restart=self._has_served), start_lock)
                 locked.close()  # only the node holds the lock now, so a pause of this process delays no other
                 self._keep_hold(await launch.wait_ready())
+                self._suitable_node = order.given_ns
             except AegisError as error:
                 if tolerable is not None and (isinstance(error, ConfigError) or not order.wishes.code.is_installed()):
                     self._tolerated = tolerable  # a deploy has removed a class, or this whole release
