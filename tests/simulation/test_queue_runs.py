@@ -8,7 +8,7 @@ from aegis_replication.simulation import run
 from aegis_replication.simulation.queues import Worker
 from aegis_replication.state_machine.commands import Batch
 
-SEED = 4
+SEED = 2
 
 
 def test_a_run_with_queues_violates_no_invariant() -> None:

@@ -1,4 +1,4 @@
-"""The cluster of docs/builders/tutorial.md works as the page shows, on free ports. `make docs` runs the other examples."""
+"""The cluster of docs/builders/tutorial.md works as shown, on free ports. `make docs` runs the other examples."""
 
 import re
 import textwrap

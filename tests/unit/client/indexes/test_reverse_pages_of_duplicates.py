@@ -36,3 +36,21 @@ def test_later_pages_hold_each_remaining_duplicate_once(
             assert keys == [*rest]
 
     run(read())
+
+
+def test_page_that_omits_a_moved_duplicate_is_filled_with_later_records() -> None:
+    async def read() -> None:
+        async with aegis.LocalCluster(1) as cluster:
+            users = (db := cluster.client()).collection("users/", User, indexes=[BY_EMAIL])
+            await users.build_indexes()
+            await users.put("a", User("earlier"))
+            await users.put("c", User("same"))
+            await db.collection("users/", User).put("d", User("same"))
+            first = await users.find(email=aegis.Interval(), limit=1, reverse=True)
+
+            await users.delete("c")
+            second = await users.find(email=aegis.Interval(), limit=1, cursor=first.cursor, reverse=True)
+
+            assert [each.key for each in (*first, *second)] == ["d", "a"]
+
+    run(read())
