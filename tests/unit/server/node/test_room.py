@@ -100,6 +100,7 @@ async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(ro
 @in_cluster
 async def test_refused_command_is_undone_without_loading_its_instance_again(room):
     seats, names = room.db.machine(Seats), [letter * 500 for letter in "cab"]
+    await asyncio.sleep(2)  # of virtual time, in which a shard gets its preferred leader. A new one loads anew
     for name in names:
         await seats.book(name)
     await room.set(-1)
