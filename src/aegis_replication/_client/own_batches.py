@@ -1,0 +1,92 @@
+"""Divides a storage engine's request among the shards, by the `ShardKey` in each of its items."""
+
+from bisect import bisect_left
+from copy import copy
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._client.own_calls import own_call
+from aegis_replication.errors import UNDECODABLE, InvalidArgument
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine._requests import checked_decoder
+from aegis_replication.state_machine._shard_keys import EACH_ITEM, key_paths, keys_of
+from aegis_replication.state_machine.message import KeyedCall, OwnCall
+
+_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
+_PARALLEL: Final = (dict, list, tuple, bytes, bytearray, memoryview, msgspec.Raw)  # may hold something for each item
+
+
+class Batch:
+    """The items of one request, ordered so that any shard, also of a later map, finds its own.
+
+    Raises InvalidArgument if `request` isn't a batch.
+    """
+
+    def __init__(self, request: msgspec.Struct, shards: ShardMap) -> None:
+        self._request, self._field = request, _divided_field(request)
+        whole = getattr(request, self._field)
+        self._collection = next(kind for kind in _COLLECTIONS if isinstance(whole, kind))
+        self._items = [*whole.items()] if isinstance(whole, dict) else [*whole]
+        tokens = [*map(shards.token, keys_of(request))]
+        self._positions = sorted(range(len(tokens)), key=tokens.__getitem__)
+        self._tokens = [tokens[position] for position in self._positions]
+
+    def concerns(self, shard: Shard) -> bool:
+        """Return whether `shard` holds the key of any item."""
+        return bool(self._positions_in(shard))
+
+    def part_for(self, shard: Shard) -> Any:
+        """Return the request with only the items of `shard`, in their order; None if there are none."""
+        if not (positions := sorted(self._positions_in(shard))):
+            return None
+        part = copy(self._request)  # `replace` would pass the fields through `__post_init__` again
+        msgspec.structs.force_setattr(part, self._field, self._collection(map(self._items.__getitem__, positions)))
+        return part
+
+    def call_for(self, shard: Shard) -> OwnCall:
+        """Return the part of `shard` in the envelope of a call with a key, which may run while the shard prunes."""
+        call = own_call(self.part_for(shard))
+        return call if shard.generation == 1 else KeyedCall(call.body)
+
+    def _positions_in(self, shard: Shard) -> list[int]:
+        """Return the positions of the items of `shard`."""
+        end = None if shard.end is None else bisect_left(self._tokens, shard.end)
+        return self._positions[bisect_left(self._tokens, shard.start) : end]
+
+
+def require_well_formed(request: msgspec.Struct) -> None:
+    """Raise InvalidArgument if a node couldn't decode `request`. Otherwise only one shard would refuse it."""
+    try:
+        _decoder(type(request)).decode(own_call(request).body)
+    except UNDECODABLE as error:
+        raise InvalidArgument(f"{type(request).__name__}: {error}: correct the request; nothing was sent") from None
+
+
+@lru_cache(maxsize=1024)
+def _decoder(kind: type) -> msgspec.msgpack.Decoder[Any]:
+    """Return the decoder for the requests of `kind`. Raises InvalidArgument."""
+    return checked_decoder(kind, f"the fields of {kind.__name__}")
+
+
+def _divided_field(request: msgspec.Struct) -> str:
+    """Return the name of the field that has a batch's items. Raises InvalidArgument if `request` can't be divided."""
+    name = type(request).__name__
+    match key_paths(type(request)):
+        case [[str(field), step, *in_item]] if step is EACH_ITEM and EACH_ITEM not in in_item:
+            others = msgspec.structs.asdict(request)
+        case _:
+            raise InvalidArgument(
+                f"{name} isn't a batch: mark one key in each item of one collection, as in dict[ShardKey[str], str], "
+                "or use call or query"
+            )
+    if not isinstance(whole := others.pop(field), _COLLECTIONS):
+        raise InvalidArgument(f"{name}.{field} is a {type(whole).__name__}: give the collection that it declares")
+    for other, value in others.items():
+        if isinstance(value, _PARALLEL):
+            raise InvalidArgument(
+                f"{name}.{other} wouldn't be divided with {field}: put each key's data into its item, and data for "
+                "all shards into a struct"
+            )
+    return field
