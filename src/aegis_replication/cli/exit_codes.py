@@ -13,6 +13,8 @@ CONFLICT: Final = 5
 OUTCOME_UNKNOWN: Final = 6
 UNHEALTHY: Final = 7
 NOT_ALLOWED: Final = 8
+REFUSED: Final = 9
+PARTLY_APPLIED: Final = 10
 CANNOT_RUN: Final = 126
 NO_SUCH_PROGRAM: Final = 127
 INTERRUPTED: Final = 130
@@ -28,6 +30,10 @@ class Conflict(errors.AegisError):
     """The state isn't what the caller expected; nothing was changed."""
 
 
+class Refused(errors.AegisError):
+    """A storage engine's handler has refused the request; nothing was changed."""
+
+
 class StillInProgress(errors.AegisError):
     """Waiting for a change timed out; the change continues in the background."""
 
@@ -36,6 +42,7 @@ class StillInProgress(errors.AegisError):
 _ERRORS_BY_CODE: Final[dict[int, tuple[type[Exception], ...]]] = {
     NOT_FOUND: (NotFound, errors.UnknownMember),
     CONFLICT: (Conflict, errors.Compacted, errors.LeaseLost, errors.NotAcquired, errors.ChangeRefused),
+    REFUSED: (Refused,),
     NOT_ALLOWED: (errors.Unauthenticated, errors.PermissionDenied),
     OUTCOME_UNKNOWN: (StillInProgress, errors.OutcomeUnknown, errors.SessionExpired, errors.NotEverywhere),
     UNAVAILABLE: (errors.Retryable, errors.DeadlineExceeded),

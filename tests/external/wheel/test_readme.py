@@ -5,13 +5,11 @@ import re
 import runpy
 from pathlib import Path
 
-from tests.support.free_ports import addresses
 from tests.support.waiting import HUNG_SECONDS, until
 from tools.site.blocking import FENCE
 
 README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
 SECTION = README.partition("\n## Build your own database\n")[2].partition("\n## ")[0]
-ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 
 
 def blocks(text: str, label: str = ".*") -> list[str]:
@@ -25,6 +23,15 @@ def commands(session: str) -> list[str]:
 
 def output(session: str) -> str:
     return re.sub(r"^\$ .*\n", "", session, flags=re.MULTILINE)
+
+
+def start_demo(project, command: str) -> None:
+    """Start a demo, and direct the project's commands to the ports that it has found free."""
+    log = project.start(f"{command} -o jsonl")
+    until("the demo lists its nodes", lambda: log().count("}\n") == 3)
+    nodes = [json.loads(line) for line in log().splitlines() if line.startswith("{")]
+    project.environment["AEGIS_ENDPOINTS"] = ",".join(node["clients"] for node in nodes)
+    project.environment["AEGIS_TIMEOUT"] = str(HUNG_SECONDS)
 
 
 def test_package_and_command_come_from_the_wheel(project, python):
@@ -45,36 +52,22 @@ def test_programs_print_what_is_shown(project):
 
 
 def test_demo_answers_after_a_kill(project):
-    [session] = [block for block in blocks(README, "console") if "$ aegis demo kill" in block]
-    log = project.start("aegis demo -o jsonl")
-    until("the demo lists its nodes", lambda: log().count("}\n") == 3)
-    nodes = [json.loads(line) for line in log().splitlines() if line.startswith("{")]
-    project.environment["AEGIS_ENDPOINTS"] = ",".join(node["clients"] for node in nodes)
-    project.environment["AEGIS_TIMEOUT"] = str(HUNG_SECONDS)
+    [session] = [block for block in blocks(README, "console") if "$ aegis kv put" in block]
+    start_demo(project, "aegis demo")
 
     ended = project.run(" && ".join(commands(session)))
 
     assert (ended.returncode, ended.stdout) == (0, output(session))
 
 
-def test_engine_runs_on_three_nodes_and_survives_a_kill(project):
-    shown = sorted(set(ADDRESS.findall(SECTION)))
-    free = dict(zip(shown, addresses(len(shown))))
-    source, session = blocks(ADDRESS.sub(lambda match: free[match[0]], SECTION))
-    peers, *starts, vote, kill, vote_again, _ = commands(session)
+def test_engine_survives_a_kill(project):
+    source, session = blocks(SECTION)
     (project.directory / "votes.py").write_text(source)
-    project.environment["PEERS"] = peers.removeprefix("PEERS=")
-    project.environment["AEGIS_ENDPOINTS"] = re.search(r'"aegis://(.*)"', source)[1]
-    for start in starts:
-        project.start(start.removesuffix("&"))
-    until("the cluster is healthy", lambda: project.run("aegis status").returncode == 0)
+    start_demo(project, re.search(r"`(aegis demo --state-machine .*?)`", SECTION)[1])
 
-    printed = project.run(vote).stdout
-    project.run(kill.replace("$!", str(project.processes[-1].pid)))
-    until("the node has ended", lambda: project.processes[-1].poll() is not None)
-    printed += project.run(vote_again).stdout
+    ended = project.run(" && ".join(commands(session)))
 
-    assert printed == output(session)
+    assert (ended.returncode, ended.stdout) == (0, output(session))
 
 
 def test_engine_continues_from_its_checkpoint(tmp_path):
