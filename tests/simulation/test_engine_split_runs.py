@@ -17,6 +17,12 @@ def test_run_splits_shards_and_reroutes_calls(seed: int) -> None:
     assert report.faults["call_rerouted"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("counter", ["batch_divided_again", "misrouted_refused"])
+def test_some_run_reaches_the_situation(counter: str) -> None:
+    assert any(run(seed, scenario="engine-splits").faults[counter] for seed in range(8))
+
+
 @pytest.mark.parametrize(
     ("rows", "invariant"),
     [
@@ -24,6 +30,7 @@ def test_run_splits_shards_and_reroutes_calls(seed: int) -> None:
         ({"a": (1,)}, "each answer is exact"),
         ({"a": (0, 0)}, "each call takes effect once"),
         ({"a": (0, 2)}, "an aborted call has no effect"),
+        ({"a": (0, 3)}, "a misrouted request is never applied"),
         ({"a": (0,), "c": ()}, "a shard shows only its keys"),
         ({"a": (0,)}, "transactions are atomic"),
         ({"a": (0, 1), "b": (1, 0)}, "transactions fit one order"),
@@ -33,6 +40,7 @@ def test_history_names_the_invariant_that_an_answer_breaks(rows: Rows, invariant
     history = History()
     first, _, aborted = (history.new_call("ab", is_atomic=True) for _ in range(3))
     history.on_aborted(aborted)
+    history.new_misrouted_call()
     history.on_written(first, {"a": (first,)}, {"a": 0}, "a write")
 
     def check() -> None:

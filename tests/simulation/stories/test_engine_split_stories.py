@@ -8,11 +8,12 @@ import pytest
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.effects import Purpose
 from aegis_replication._core.transactions.commands import Prepare, transaction_id
+from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import _machine_tasks
 from aegis_replication.simulation._engine_splits.client import SplitClient, in_envelope
 from aegis_replication.simulation._engine_splits.cluster import CONFIG, SplitCluster
-from aegis_replication.simulation._engine_splits.engine import Append, Migrate
+from aegis_replication.simulation._engine_splits.engine import Append, AppendMany, Migrate, ReadMany
 from aegis_replication.simulation._engines import EngineKind
 from aegis_replication.simulation.operator import Task
 from aegis_replication.simulation.shards.cluster import order
@@ -58,6 +59,14 @@ class Story:
     def until_stored(self, node: str, shard: int, keys: list[str]) -> None:
         files = self.cluster.hosts[node].disk.own
         self.until(lambda: shard in files and [*self.cluster.stored(node, shard).rows] == keys)
+
+    def freeze(self) -> None:
+        """Begin a split whose copies fail, and give the client the new map."""
+        cluster = self.cluster
+        cluster.watch.unable_to_copy.update(cluster.nodes)
+        self.log_split()
+        self.until(lambda: cluster.faults["copy_failed"] >= len(cluster.nodes))
+        self.client.map = cluster.shards
 
     def start_scan_at_late(self) -> None:
         """Begin a scan that isn't repeated, and run until its task has started."""
@@ -161,11 +170,8 @@ def test_command_that_waits_for_a_transaction_at_a_lagging_leader_follows_its_ke
 
 def test_migration_while_all_copies_fail_does_not_reach_the_other_half(story: Story) -> None:
     cluster = story.cluster
-    cluster.watch.unable_to_copy.update(cluster.nodes)
-    story.log_split()
-    story.until(lambda: cluster.faults["copy_failed"] >= len(cluster.nodes))
+    story.freeze()
 
-    story.client.map = cluster.shards
     story.client.run(story.client.call(Migrate(cluster.history.new_call(KEPT, is_atomic=False)), KEPT))
     cluster.run(cluster.period_ms)
     cluster.watch.unable_to_copy.clear()
@@ -186,3 +192,50 @@ def test_retry_after_its_key_has_moved_gets_the_first_result(story: Story) -> No
     cluster.heal()
 
     story.finish()
+
+
+def test_batch_that_meets_a_split_writes_each_key_once(story: Story) -> None:
+    cluster, client, keys = story.cluster, story.client, [*"lagb"]
+    call = cluster.history.new_call(keys, is_atomic=False)
+    story.log_split()
+
+    client.run(client.call_batch(AppendMany(keys, call)))
+    story.finish()
+
+    rows = cluster.stored(story.leader, PARENT).rows | cluster.stored(story.leader, CHILD).rows
+    assert [rows[key].count(call) for key in keys] == [1, 1, 1, 1]
+    assert cluster.faults["batch_divided_again"] == 1
+
+
+@pytest.mark.parametrize("in_transaction", [False, True], ids=["alone", "transaction"])
+def test_command_with_a_key_of_the_other_half_is_refused(story: Story, in_transaction: bool) -> None:
+    cluster, client = story.cluster, story.client
+    command = AppendMany(["a", "l"], cluster.history.new_misrouted_call())
+    story.freeze()
+
+    client.run(client.call_wrong_shard(command, cluster.shards[PARENT], in_transaction=in_transaction))
+    cluster.run(cluster.period_ms)
+    cluster.watch.unable_to_copy.clear()
+    story.finish()
+
+    assert cluster.faults["misrouted_refused"] == 1
+
+
+@pytest.mark.parametrize("shard", [PARENT, CHILD], ids=["parent", "child"])
+def test_query_for_both_halves_is_refused_after_the_split(story: Story, shard: int) -> None:
+    story.log_split()
+    story.finish()
+    story.client.map = story.cluster.shards
+
+    story.do(story.client.call_wrong_shard(ReadMany(["a", "l"]), story.cluster.shards[shard]))
+
+    assert story.cluster.faults["misrouted_refused"] == 1
+
+
+@pytest.mark.xfail(raises=InvariantBroken, strict=True, reason="an engine owns both halves until the Release")
+def test_frozen_shard_refuses_a_query_for_a_key_of_the_other_half(story: Story) -> None:
+    story.freeze()
+
+    story.do(story.client.call_wrong_shard(ReadMany(["l"]), story.cluster.shards[PARENT]))
+
+    assert story.cluster.faults["misrouted_refused"] == 1

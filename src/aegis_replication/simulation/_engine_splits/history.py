@@ -20,6 +20,7 @@ class History:
         self._rows: Rows = dict.fromkeys(KEYS, ())
         self._written: list[set[str]] = []  # the keys that each call may write, by its number
         self._atomic: set[int] = set()
+        self._misrouted: set[int] = set()
 
     def new_call(self, keys: Iterable[str], *, is_atomic: bool) -> int:
         """Return the number of a new write of `keys`."""
@@ -27,6 +28,11 @@ class History:
         self._written.append(set(keys))
         if is_atomic:
             self._atomic.add(call)
+        return call
+
+    def new_misrouted_call(self) -> int:
+        """Return the number of a write that its shard must refuse as a whole."""
+        self._misrouted.add(call := self.new_call((), is_atomic=False))
         return call
 
     def on_aborted(self, call: int) -> None:
@@ -48,6 +54,8 @@ class History:
                 raise InvariantBroken("each call takes effect once", detail)
             if len(calls) < length or calls[: len(known)] != known[: len(calls)]:
                 raise InvariantBroken("each answer is exact", detail)
+            if self._misrouted.intersection(calls):
+                raise InvariantBroken("a misrouted request is never applied", detail)
             if any(key not in self._written[call] for call in calls):
                 raise InvariantBroken("an aborted call has no effect", detail)
             self._rows[key] = max(known, calls, key=len)

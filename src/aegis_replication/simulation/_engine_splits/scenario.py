@@ -18,13 +18,25 @@ from aegis_replication.simulation.host import running
 from aegis_replication.simulation.network import Weather
 
 _RECOVERY_MS: Final = 30_000.0
-_CALLS_BY_CLIENT: Final = (("append", "append", "read"), ("append", "migrate"), ("scan",), ("transact",), ("wait",))
+_CALLS_BY_CLIENT: Final = (
+    ("append", "append", "read"),
+    ("append", "migrate"),
+    ("scan",),
+    ("transact",),
+    ("wait",),
+    ("append_many", "append_many", "read_many"),
+    ("misroute",),
+)
 
 
 class EngineSplitRun(Run):
     """Four nodes split their shards. Eight consecutive seeds have each kind of engine, by hash and by range."""
 
-    counted = (*faults.FAULT_COUNTERS, "reply_lost", "call_rerouted", "query_waited", "committed_across_shards")
+    counted = (
+        *faults.FAULT_COUNTERS,
+        *("reply_lost", "call_rerouted", "query_waited", "committed_across_shards"),
+        *("batch_divided_again", "misrouted_refused"),
+    )
     cluster: SplitCluster
 
     def __init__(self, seed: int, options: Options) -> None:
