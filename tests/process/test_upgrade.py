@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import ChainMap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -17,6 +18,7 @@ import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status, local_sharding
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
+from tests.process import counting_engines, marked_counters
 from tests.support import variants
 from tests.support.copies import compare_replicas
 from tests.support.waiting import start_all
@@ -244,4 +246,65 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             wait_for_old_client()
             wait_for_new_client()
 
+        assert set(cluster.stop().values()) == {0}
+
+
+async def count_by_marks(db, expected: int) -> None:
+    """Increment some counters singly and others as a batch, without `key=`, and check that all reach `expected`."""
+    for name in ("a", "b", "c", "d"):
+        assert await db.call(marked_counters.Increment(name)) == expected
+        assert await db.query(marked_counters.Count(name)) == expected
+    names = [f"{number}/batch" for number in range(16)]
+    parts = await db.call_batch(marked_counters.IncrementMany(names))
+    assert (len(parts), sum(parts)) == (2, len(names))
+    assert ChainMap(*await db.query_batch(marked_counters.CountMany(names))) == dict.fromkeys(names, expected)
+
+
+@pytest.mark.long
+@pytest.mark.tcp_only
+async def test_adding_marks_by_a_rolling_deploy_keeps_every_acknowledged_write(tmp_path, monkeypatch, unpack_release):
+    release = unpack_release(EARLIER["0.6.0"][0])
+    source, examples = release / "src", release / "examples"
+    monkeypatch.chdir(examples)
+    for module in (counting_engines, marked_counters):
+        shutil.copy(module.__file__, examples)
+    with LocalProcesses(
+        tmp_path / "cluster",
+        sharding=local_sharding(2, 3),
+        options=["--state-machine", "marked_counters:Counters"],
+        environment={"PYTHONPATH": str(source), "AEGIS_RAFT__SNAPSHOT_THRESHOLD": "1000000"},
+    ) as cluster:
+        cluster.start_and_wait()
+        cluster.wait_caught_up()
+        async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            shard_of = (await db.shard_map()).shard_for_key
+            wrong_key = next(key for key in map(str, range(100)) if shard_of(key) != shard_of("stray"))
+            misroute = partial(db.call, counting_engines.Increment("stray"), key=wrong_key)
+            assert await misroute() == 1
+
+            rounds = 0
+            with counting(cluster.url, "plain", "0.6.0", source, examples) as wait_for_old_client:
+
+                def deploy() -> None:
+                    wait_for_old_client()
+                    for name in sorted(cluster.nodes):
+                        upgrade(cluster, name, "PYTHONPATH")
+                        wait_for_old_client()
+
+                deploying = asyncio.create_task(asyncio.to_thread(deploy))
+                try:
+                    while not deploying.done():
+                        rounds += 1
+                        await count_by_marks(db, rounds)
+                finally:
+                    await deploying  # or its thread could start a node after the cluster has stopped
+            await count_by_marks(db, rounds + 1)
+
+            with pytest.raises(aegis.InvalidCommand, match="stray"):
+                await misroute()
+            assert ChainMap(*await db.query_all(marked_counters.Misplaced())) == {"stray": 1}
+
+        answers = cluster.status(timeout=HUNG_SECONDS).values()
+        groups = [answer["groups"][str(shard_of(wrong_key).id)] for answer in answers]
+        assert {group["snapshot_index"] for group in groups} == {0}, "each node has replayed the misrouted command"
         assert set(cluster.stop().values()) == {0}
