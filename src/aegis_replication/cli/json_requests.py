@@ -11,6 +11,7 @@ import msgspec
 
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.state_machine._requests import Command, Query, checked_decoder
+from aegis_replication.state_machine._shard_keys import key_paths
 
 _ARRAYS: Final = (list, tuple, set, frozenset)
 
@@ -42,19 +43,16 @@ def json_value(value: Any) -> Any:
 
 def joined_batch(parts: Sequence[Any]) -> Any:
     """Return the JSON object of one request with the items of all `parts` of a batch."""
-    first, *others = parts
-    fields = _fields_of(first)
-    for field in msgspec.structs.fields(first):
-        items = getattr(first, field.name)
-        # The parts share no key, so the divided collection is the one that differs.
-        if others and isinstance(items, (dict, *_ARRAYS)) and items != getattr(others[0], field.name):
-            pieces = [_with_objects(getattr(part, field.name)) for part in parts]
-            fields[field.encode_name] = (
-                {key: item for piece in pieces for key, item in piece.items()}
-                if isinstance(items, dict)
-                else [item for piece in pieces for item in piece]
-            )
-    return json_value(fields)
+    kind = type(parts[0])
+    [[divided, *_]] = key_paths(kind)
+    name = kind.__struct_encode_fields__[kind.__struct_fields__.index(divided)]
+    joined, *others = map(_fields_of, parts)
+    for fields in others:
+        if isinstance(joined[name], dict):
+            joined[name] |= fields[name]
+        else:
+            joined[name] += fields[name]
+    return json_value(joined)
 
 
 def _refuse_constant(word: str) -> NoReturn:

@@ -8,7 +8,6 @@ import pytest
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.effects import Purpose
 from aegis_replication._core.transactions.commands import Prepare, transaction_id
-from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import _machine_tasks
 from aegis_replication.simulation._engine_splits.client import SplitClient, in_envelope
@@ -232,7 +231,6 @@ def test_query_for_both_halves_is_refused_after_the_split(story: Story, shard: i
     assert story.cluster.faults["misrouted_refused"] == 1
 
 
-@pytest.mark.xfail(raises=InvariantBroken, strict=True, reason="an engine owns both halves until the Release")
 def test_frozen_shard_refuses_a_query_for_a_key_of_the_other_half(story: Story) -> None:
     story.freeze()
 

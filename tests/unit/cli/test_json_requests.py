@@ -11,7 +11,7 @@ import pytest
 
 from aegis_replication.cli.json_requests import decode_request, joined_batch, json_value
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.storage_engine import Command
+from aegis_replication.storage_engine import Command, ShardKey
 
 
 @dataclass
@@ -37,6 +37,10 @@ class Draw(Command[None], frozen=True, tag=1, rename="camel"):
 
 class Steps(Command[None], frozen=True, tag=2):
     steps: "tuple[Draw | Steps, ...]"
+
+
+class Drawings(Command[None], frozen=True, tag=3, rename="camel"):
+    named_steps: list[tuple[ShardKey[str], Draw | Steps]]
     labels: frozenset[str] = frozenset({"shared"})
     limit: float = math.inf
 
@@ -82,6 +86,6 @@ def test_floats_without_a_json_number_become_strings():
 def test_joined_parts_decode_to_one_request_with_all_items(count):
     steps = (Draw("a", [Point(1.5)], image=b"\xff"), Steps((Draw("b"),)), Draw("c"))[:count]
 
-    text = json.dumps(joined_batch([Steps((step,)) for step in steps]))
+    text = json.dumps(joined_batch([Drawings([("name", step)]) for step in steps]))
 
-    assert decode_request(Steps, text) == Steps(steps)
+    assert decode_request(Drawings, text) == Drawings([("name", step) for step in steps])

@@ -8,6 +8,7 @@ Reading order:
 1. `catalog_machine`, `saved_catalog`: the catalog, and the revision of it that a node acts on.
 2. `engine`, `specs`, `freeing`: opening and deleting replicas according to the catalog.
 3. `requests`, `admission`, `batching`, `splitting_replica`, `replica`: the path of a client's request to a shard.
+   `engine_batches` divides a storage engine's request among the shards.
 4. `manager`, `node_reports`, `decisions`, `orders`, `overview`: the decisions of the catalog's leader.
 5. `reconciliation`: a move, as a series of membership changes. `move_targets` keeps it away from outdated nodes.
 6. `splits`, `splitter`, `sizing`, `preparation`, `shard_machine`: a split, from the order to the first snapshot.

@@ -1,17 +1,15 @@
-"""Divides a storage engine's request among the shards, by the `ShardKey` in each of its items."""
+"""Divides a request of a storage engine's client among the shards, by the `ShardKey` in each of its items."""
 
 from bisect import bisect_left
 from copy import copy
-from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._client.own_calls import own_call
-from aegis_replication.errors import UNDECODABLE, InvalidArgument
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.map import Shard, ShardMap
-from aegis_replication.state_machine._requests import checked_decoder
 from aegis_replication.state_machine._shard_keys import EACH_ITEM, key_paths, keys_of
+from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.message import KeyedCall, OwnCall
 
 _COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
@@ -47,27 +45,13 @@ class Batch:
 
     def call_for(self, shard: Shard) -> OwnCall:
         """Return the part of `shard` in the envelope of a call with a key, which may run while the shard prunes."""
-        call = own_call(self.part_for(shard))
-        return call if shard.generation == 1 else KeyedCall(call.body)
+        body = msgspec.Raw(encode_query(self.part_for(shard)))
+        return OwnCall(body) if shard.generation == 1 else KeyedCall(body)
 
     def _positions_in(self, shard: Shard) -> list[int]:
         """Return the positions of the items of `shard`."""
         end = None if shard.end is None else bisect_left(self._tokens, shard.end)
         return self._positions[bisect_left(self._tokens, shard.start) : end]
-
-
-def require_well_formed(request: msgspec.Struct) -> None:
-    """Raise InvalidArgument if a node couldn't decode `request`. Otherwise only one shard would refuse it."""
-    try:
-        _decoder(type(request)).decode(own_call(request).body)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"{type(request).__name__}: {error}: correct the request; nothing was sent") from None
-
-
-@lru_cache(maxsize=1024)
-def _decoder(kind: type) -> msgspec.msgpack.Decoder[Any]:
-    """Return the decoder for the requests of `kind`. Raises InvalidArgument."""
-    return checked_decoder(kind, f"the fields of {kind.__name__}")
 
 
 def _divided_field(request: msgspec.Struct) -> str:
