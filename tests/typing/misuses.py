@@ -94,6 +94,7 @@ async def machines(db: aegis.Client, blocking: sync.Client) -> None:
     len(await db.call(Inventory.receive, "cup"))  # wrong
     await db.call(print)  # wrong
     await db.call_all(Inventory.receive)  # wrong
+    await db.call_batch(Find(1))  # wrong
     db.machine(Order)  # wrong
     blocking.machine(Inventory).recieve("cup")  # wrong
     blocking.instance(Inventory, "north").receive(1)  # wrong

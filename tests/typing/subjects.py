@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import aegis_replication as aegis
-from aegis_replication.storage_engine import Command, Query
+from aegis_replication.storage_engine import Command, Query, ShardKey
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Place(Command[int], tag=1):
 
 
 class Cancel(Command[int], frozen=True, tag=2):
-    number: int
+    number: ShardKey[int]
 
 
 class Find(Query[Order | None], frozen=True, tag=3):

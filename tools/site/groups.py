@@ -11,7 +11,9 @@ GROUPS = {
         "Write several keys atomically": "transact transaction batch write_batch",
         "Watch changes": "watch mirror",
         "Coordinate processes": "lock semaphore election",
-        "Call replicated classes": "machine call query call_all query_all call_batch query_batch instance instances delete_instance",
+        "Call replicated classes": (
+            "machine call query call_all query_all call_batch query_batch instance instances delete_instance"
+        ),
         "Use CRDT objects": "crdt crdts export_crdts import_crdts",
         "Inspect and manage the cluster": "status manage shard_map shard_of cluster_settings set_lease",
         "Change members": "members add_node promote demote remove_node replace_node set_address transfer_leader",

@@ -37,4 +37,5 @@ def test_nodes_serve_the_saved_engine_and_survive_a_kill(project):
 
     reader = f"{client.splitlines()[0]}\n    print(await db.query(Resolve('py')))"
     assert run_client(reader) == "https://www.python.org\n"
+    assert project.run(blocks("sh")[1]).stdout == '"https://www.python.org"\n'
     assert not any("Traceback" in log() for log in logs)

@@ -129,7 +129,8 @@ PER_STEP = {"Client.export_crdts", "Client.import_crdts", "Client.recover_resour
 COORDINATION = {  # see test_coordination_model.py
     *("Client.lock", "Client.semaphore", "Client.watch", "Client.mirror", "Collection.watch", "Collection.mirror")
 }
-OWN_MACHINES = {"Client.call_all", "Client.query_all"}  # see sharding/test_all_shards.py
+# See sharding/test_all_shards.py.
+OWN_MACHINES = {"Client.call_all", "Client.query_all", "Client.call_batch", "Client.query_batch"}
 TRANSACTION = f"2-{'00' * SESSION_BYTES}-1"
 
 

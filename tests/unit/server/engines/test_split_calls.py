@@ -1,7 +1,6 @@
 """Each call of an engine takes effect once, and each answer is exact, while its shard splits."""
 
 import asyncio
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -10,17 +9,25 @@ from aegis_replication import sync
 from aegis_replication._client.classes import instances
 from aegis_replication._client.rpc import router
 from aegis_replication._client.rpc.calls import no_reply_error
-from aegis_replication._core.sharding.engine_splitter import EngineSplitter
 from aegis_replication.cluster import shards as cluster_shards
 from aegis_replication.shard.map import Shard
 from aegis_replication.transaction import TransactionCoordinator, Write
+from tests.support.split_clusters import (
+    FILLED,
+    FIRST,
+    HIGH,
+    LOW,
+    MIDDLE,
+    filled,
+    merged,
+    one_shard,
+    pruning,
+    split,
+    with_map,
+)
 from tests.support.splitting import NAMES, Balance, Deposit, DurableLedger, Fill, Ledger, Migrate, Summarize
-from tests.support.storage_engines import Controls
-from tests.support.tally_clusters import cluster_of, until
+from tests.support.tally_clusters import until
 
-FIRST = 2  # the id of the first shard
-LOW, MIDDLE, HIGH = NAMES[0], NAMES[10], NAMES[-1]
-FILLED = dict.fromkeys(NAMES, 1)
 LEVELS = [{}, {"consistency": "one"}, {"consistency": "all"}, {"replica": "any"}, {"max_staleness": 5}]
 
 
@@ -29,37 +36,8 @@ def quick_polls(monkeypatch):
     monkeypatch.setattr(cluster_shards, "POLL_SECONDS", 0.01)
 
 
-def one_shard(size=1, strategy="range"):
-    return aegis.Sharding(shard_count=1, strategy=strategy, replication_factor=size, auto_rebalance=False)
-
-
-@asynccontextmanager
-async def filled(controls=None, size=1, kind=DurableLedger, strategy="range"):
-    async with cluster_of(kind, controls or Controls(), size, shards=one_shard(size, strategy)) as cluster:
-        await (db := cluster.client()).call_all(Fill(NAMES))
-        yield cluster, db
-
-
-async def split(cluster, at=MIDDLE, *, wait=True, token=""):
-    """Split by means of a new client, so that the others keep their maps."""
-    db = cluster.client(token=token)
-    await aegis.Cluster(db).split(await db.shard_of(at), at=at, wait=wait)
-
-
-async def with_map(cluster):
-    db = cluster.client()
-    await db.shard_of(LOW)
-    return db
-
-
 def count_parked(cluster, shard):
     return len(cluster.nodes["n1"].replica(shard).reads.parked.all)
-
-
-def merged(summaries):
-    balances = {name: balance for each in summaries for name, balance in each.balances.items()}
-    assert len(balances) == sum(len(each.balances) for each in summaries)
-    return balances
 
 
 async def transfer(db, source=LOW, target=HIGH):
@@ -165,24 +143,6 @@ async def test_waiting_queries_and_open_transactions_of_plain_users_follow_a_spl
         await writer.call_all(Migrate())
         balance, summaries = await waiters
         assert (balance, merged(summaries)) == (2, FILLED | {LOW: 0, HIGH: 2})
-
-
-@asynccontextmanager
-async def pruning(monkeypatch):
-    """Yield a client of two shards that don't prune before `monkeypatch.undo()`."""
-    advance = EngineSplitter.advance
-
-    def advance_unless_pruning(self, catalog):
-        state = self._replica.state
-        return (state.is_clean or state.split_at is not None) and advance(self, catalog)
-
-    monkeypatch.setattr(EngineSplitter, "advance", advance_unless_pruning)
-    async with filled() as (cluster, db):
-        await split(cluster, wait=False)
-        await until(lambda: cluster.nodes["n1"].replica(FIRST).state.generation > 1)
-        for name in LOW, HIGH:
-            await db.call(Deposit(name, 0), key=name)
-        yield db
 
 
 async def test_a_timeout_during_a_split_names_the_shard_and_the_reason(monkeypatch):

@@ -16,7 +16,7 @@ from tests.support.projects import DOCS
 def page():
     module = ModuleType(__name__)
     for block in re.findall(r"```python\n(.*?)```", (DOCS / "builders/tutorial.md").read_text("utf-8"), re.DOTALL):
-        if re.search(r"class (Shorten|\w*(?<!Durable)Links)\(|def follow", block):
+        if re.search(r"class (Shorten|\w*(?<!Durable)(?<!Bulk)Links)\(|def follow", block):
             exec(block, vars(module))
     return module
 
@@ -26,7 +26,7 @@ def test_engine_keeps_the_contract(page, monkeypatch):
     commands = [page.Shorten("a", "url"), page.Shorten("b", "url"), page.Forget("b")]
     queries = [*map(page.Resolve, "ab"), page.ChangesAfter(None)]
 
-    check_machine(page.GrowingLiveLinks, commands, queries, key=lambda request: getattr(request, "name", None))
+    check_machine(page.GrowingLiveLinks, commands, queries)
 
 
 async def test_feed_delivers_each_change_once_across_a_split(page):
@@ -38,14 +38,14 @@ async def test_feed_delivers_each_change_once_across_a_split(page):
 
         async def shorten(names):
             for name in names:
-                await db.call(page.Shorten(name, "url"), key=name)
+                await db.call(page.Shorten(name, "url"))
 
         await shorten("aw")
         _, cursor = await db.query(page.ChangesAfter(None), shard=whole)
         consumers = [group.create_task(page.follow(cluster.client(), whole, live.put_nowait, cursor))]
         await shorten("bx")
         await asyncio.gather(aegis.Cluster(db).split(whole.id, at="m"), shorten("cy"))
-        await db.query_all(page.Resolve("a"))  # waits until both halves have pruned
+        await db.query_all(page.ChangesAfter(None))  # waits until both halves have pruned
         await shorten("dz")
         consumers.append(group.create_task(page.follow(db, whole, late.put_nowait, cursor)))
 
