@@ -9,9 +9,9 @@ from typing import Any, Final, NoReturn, Union, get_args, get_origin
 
 import msgspec
 
+from aegis_replication._core.sharding.engine_batches import batch_field
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.state_machine._requests import Command, Query, checked_decoder
-from aegis_replication.state_machine._shard_keys import key_paths
 
 _ARRAYS: Final = (list, tuple, set, frozenset)
 
@@ -21,7 +21,7 @@ def decode_request(kind: type, text: str) -> Any:
     name = kind.__name__
     checked_decoder(kind, name)
     try:
-        given = json.loads(text, parse_constant=_refuse_constant)
+        given = json.loads(text, parse_constant=_refuse_constant, object_pairs_hook=_without_duplicates)
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"{name}: {text!r:.60} is not JSON: {error}") from None
     try:
@@ -44,8 +44,7 @@ def json_value(value: Any) -> Any:
 def joined_batch(parts: Sequence[Any]) -> Any:
     """Return the JSON object of one request with the items of all `parts` of a batch."""
     kind = type(parts[0])
-    [[divided, *_]] = key_paths(kind)
-    name = kind.__struct_encode_fields__[kind.__struct_fields__.index(divided)]
+    name = kind.__struct_encode_fields__[kind.__struct_fields__.index(batch_field(kind))]
     joined, *others = map(_fields_of, parts)
     for fields in others:
         if isinstance(joined[name], dict):
@@ -58,6 +57,16 @@ def joined_batch(parts: Sequence[Any]) -> Any:
 def _refuse_constant(word: str) -> NoReturn:
     """Raise ValueError for NaN and Infinity, which Python's parser would accept."""
     raise ValueError(f"JSON has no {word}: give a finite number")
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return an object's members. Raises ValueError for a repeated name, whose first value a parser would drop."""
+    members: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in members:
+            raise ValueError(f"an object has the name {name!r:.60} twice: keep one")
+        members[name] = value
+    return members
 
 
 def _with_twins(hint: Any, twins: dict[type, type]) -> Any:

@@ -89,3 +89,8 @@ def test_joined_parts_decode_to_one_request_with_all_items(count):
     text = json.dumps(joined_batch([Drawings([("name", step)]) for step in steps]))
 
     assert decode_request(Drawings, text) == Drawings([("name", step) for step in steps])
+
+
+def test_a_repeated_name_is_refused():
+    with pytest.raises(InvalidArgument, match="the name '7' twice"):
+        decode_request(Draw, '{"layerName": "a", "styles": {"7": {}, "7": {}}}')

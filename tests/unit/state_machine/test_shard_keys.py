@@ -54,6 +54,7 @@ def request(hint, value, **others):
         (ShardKey[bytes], bytearray(b"a"), ["a"]),
         (ShardKey[int], -7, ["-7"]),
         (ShardKey[UUID], UUID(int=10), ["00000000-0000-0000-0000-00000000000a"]),
+        (ShardKey[UUID], 31 * "0" + "A", ["00000000-0000-0000-0000-00000000000a"]),
         (Annotated[ShardKey[str], msgspec.Meta(max_length=3, description="a name")], "a", ["a"]),
         (Annotated[list[ShardKey[str]], msgspec.Meta(description="names")], ["b", "a"], ["b", "a"]),
         (dict[tuple[int, ShardKey[str]], int], {(1, "a"): 2}, ["a"]),

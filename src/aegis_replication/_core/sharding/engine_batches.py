@@ -54,17 +54,22 @@ class Batch:
         return self._positions[bisect_left(self._tokens, shard.start) : end]
 
 
+def batch_field(kind: type) -> str | None:
+    """Return the name of the collection that has one key in each item, if that is the only mark of `kind`."""
+    match key_paths(kind):
+        case [[str(field), step, *in_item]] if step is EACH_ITEM and EACH_ITEM not in in_item:
+            return field
+    return None
+
+
 def _divided_field(request: msgspec.Struct) -> str:
     """Return the name of the field that has a batch's items. Raises InvalidArgument if `request` can't be divided."""
-    name = type(request).__name__
-    match key_paths(type(request)):
-        case [[str(field), step, *in_item]] if step is EACH_ITEM and EACH_ITEM not in in_item:
-            others = msgspec.structs.asdict(request)
-        case _:
-            raise InvalidArgument(
-                f"{name} isn't a batch: mark one key in each item of one collection, as in dict[ShardKey[str], str], "
-                "or use call or query"
-            )
+    name, others = type(request).__name__, msgspec.structs.asdict(request)
+    if (field := batch_field(type(request))) is None:
+        raise InvalidArgument(
+            f"{name} isn't a batch: mark one key in each item of one collection, as in dict[ShardKey[str], str], "
+            "or use call or query"
+        )
     if not isinstance(whole := others.pop(field), _COLLECTIONS):
         raise InvalidArgument(f"{name}.{field} is a {type(whole).__name__}: give the collection that it declares")
     for other, value in others.items():

@@ -50,6 +50,7 @@ async def test_keys_that_a_split_could_part_are_refused_even_without_shards():
             (tx.execute(Pay("a"), key="b"), "omit key"),
             (db.call(Rename("a", "b")), "different shards"),
             (db.call(PayMany(FILLED), key=LOW), "call_batch"),
+            (db.query(LookMany([])), "has no items"),
             (db.call_all(Pay("a")), "has a ShardKey"),
             (db.query_all(LookMany([])), "has a ShardKey"),
             (db.call_batch(LookMany([])), "use query_batch"),
@@ -118,6 +119,15 @@ async def test_remaining_holds_exactly_the_parts_that_were_not_applied():
         assert merged(await db.query_all(Summarize())) == FILLED | {LOW: 2, NAMES[12]: 2, HIGH: 0}
 
 
+async def test_a_part_that_is_too_large_is_reported_with_the_limit():
+    async with filled(kind=MarkedLedger) as (cluster, db):
+        await split(cluster)
+        await db.shard_map()
+
+        with pytest.raises(aegis.PartlyApplied, match=r"correct the commands.*limit"):
+            await db.call_batch(PayMany({LOW: 1, 3_000_000 * "z": 1}))
+
+
 async def test_remaining_omits_a_part_whose_outcome_is_unknown(monkeypatch):
     async def lose_reply(*_):
         raise aegis.OutcomeUnknown("PayMany", "no reply")
@@ -162,3 +172,7 @@ def test_check_machine_takes_the_keys_from_the_marks():
     check_machine(MarkedLedger, commands, queries)
     with pytest.raises(AssertionError, match="keeps another shard's data"):
         check_machine(Hoarding, commands, queries)
+    with pytest.raises(aegis.InvalidArgument, match="different shards"):
+        check_machine(MarkedLedger, [*commands, Rename("a", "z")], queries)
+    with pytest.raises(aegis.InvalidArgument, match="but its ShardKey is"):
+        check_machine(MarkedLedger, commands, queries, key=lambda request: "user" if type(request) is Pay else None)
