@@ -19,3 +19,9 @@ def record_handler(began_at: float) -> None:
     if isinstance(thread, TimedThread) and thread.handler_durations is not None:
         thread.progressed_at = system_time()
         thread.handler_durations.observe(thread.progressed_at - began_at)
+
+
+def record_progress() -> None:
+    """Record that this thread's task isn't stuck, because a method of the engine has returned."""
+    if isinstance(thread := threading.current_thread(), TimedThread):
+        thread.progressed_at = system_time()
