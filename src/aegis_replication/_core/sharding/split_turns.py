@@ -1,0 +1,52 @@
+"""The turns in which a node's engines split. Orders pile up behind an obstacle, and mustn't all begin when it ends.
+
+An order waits only for splits that have begun and for older orders, so there is no cycle. Each of those keeps others
+waiting for a limited time, so one that is stuck for an unknown cause starves none.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from aegis_replication._base.ids import GroupId
+
+TURNS: Final = 2
+ORDER_TURN_MS: Final = 10_000.0
+COPY_TURN_MS: Final = 120_000.0
+
+
+class Turn:
+    """The place of one replica's split among those of its node."""
+
+    def __init__(self) -> None:
+        self.obstacle = ""  # names the splits for which this one waits
+        self.until_ms: float | None = None  # when it stops keeping others waiting; None: it has no turn
+
+
+class Candidate(NamedTuple):
+    """A split that is ordered or under way."""
+
+    shard: GroupId
+    turn: Turn
+    has_begun: bool
+    is_blocked: bool  # by something other than its turn
+    now_ms: float
+
+
+def assign_turns(candidates: Iterable[Candidate]) -> None:
+    """Update the turns of a node's splits. Those that have begun must come first, and then the oldest orders."""
+    earlier: list[GroupId] = []
+    holders: list[GroupId] = []
+    for shard, turn, has_begun, is_blocked, now_ms in candidates:
+        ahead = earlier if is_blocked else holders  # a shared obstacle may end before the next call
+        turn.obstacle = ""
+        if not has_begun and len(ahead) >= TURNS:
+            first = " and ".join(map(str, ahead[:TURNS]))
+            turn.obstacle = f"shards {first} come first, because a node copies only {TURNS} at a time"
+        earlier.append(shard)
+        if is_blocked or turn.obstacle:
+            turn.until_ms = None
+            continue
+        if turn.until_ms is None:
+            turn.until_ms = now_ms + (COPY_TURN_MS if has_begun else ORDER_TURN_MS)
+        if now_ms < turn.until_ms:
+            holders.append(shard)
