@@ -25,6 +25,7 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
+from aegis_replication._core.sharding.splits import engine_split_bytes
 from aegis_replication.cli.loops import Result
 from aegis_replication.cli.options import Yes, make_command, parse_size, subcommand
 from aegis_replication.cli.output import confirm, print_record, print_rows, reporting_result, say, shown, text_or_base64
@@ -302,11 +303,12 @@ def policy(
 def _policy_in_force(overview: ShardOverview) -> dict[str, object]:
     """Return the settings as the cluster applies them, followed by the minimum of shards and the present split size."""
     sharding, shards = overview.sharding, len(overview.shards)
+    has_keys = all(row.keys is not None for row in overview.shards)
     return msgspec.structs.asdict(sharding) | {
         "shard_count": max(shards, sharding.shards_min),
         "adaptive": sharding.is_adaptive,
         "shard_count_min": sharding.shards_min,
-        "current_split_bytes": sharding.split_bytes_with(shards),
+        "current_split_bytes": sharding.split_bytes_with(shards) if has_keys else engine_split_bytes(sharding, shards),
     }
 
 

@@ -109,6 +109,7 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
             yield f"the disk of {node} is full, so no replica moves there: free some space, or decommission the node"
     yield from _outdated_notes(catalog, node_reports)
     yield from splits.describe_obstacles(catalog, node_reports)
+    yield from splits.describe_enough_shards(catalog, node_reports)
     if catalog.sharding.is_adaptive and not node_reports.is_adaptive(catalog):
         yield (
             f"shards neither merge nor follow load until the cluster uses entry format {FORMAT_SHARDING}: start or "
