@@ -9,6 +9,7 @@ import textwrap
 from pathlib import Path
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.engine_shard import EndPruning
 from aegis_replication.log import FORMAT_HIGHEST
 
 ROOT = Path(__file__).parents[2]
@@ -89,7 +90,7 @@ def apply_recipe(package):
 
 def test_recipe_names_the_next_free_tag_and_format():
     machine = shard_machine().inner
-    next_tag = max(kind.__struct_config__.tag for kind in [*machine.handlers, *machine._queries]) + 1
+    next_tag = max(kind.__struct_config__.tag for kind in [*machine.handlers, *machine._queries, EndPruning]) + 1
 
     assert re.findall(r"(?:continue at |tag=)(\d+)", RECIPE) == [str(next_tag)] * 2
     assert FORMAT.split() == ["FORMAT_APPEND", "=", str(FORMAT_HIGHEST + 1)]

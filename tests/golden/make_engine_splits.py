@@ -1,6 +1,6 @@
 """Makes directories and backups of each kind of engine: frozen, pruning, after a split, and recovered during one.
 
-python -m tests.golden.make_engine_splits tests/golden/engine-splits-13.tar.xz
+python -m tests.golden.make_engine_splits tests/golden/engine-splits-14.tar.xz
 """
 
 import asyncio

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from math import inf
 
 import pytest
+from msgspec import msgpack
 
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.effects import Purpose
@@ -141,6 +142,26 @@ def test_replica_that_crashes_between_adoption_and_first_snapshot_recovers(story
     assert not late.replica(CHILD).raft.log.last_index
 
     cluster.crash(late.node, losing="nothing")
+    cluster.start(late.node)
+
+    story.finish()
+
+
+def test_follower_with_a_slower_prune_ends_with_its_leader(story: Story) -> None:
+    story.cluster.watch.with_newer_prune.add(story.late.node)
+
+    story.log_split()
+
+    story.finish()
+
+
+def test_restart_with_another_order_of_pruning_leaves_no_foreign_key(story: Story) -> None:
+    cluster, late = story.cluster, story.late
+    story.log_split()
+    story.until(lambda: late.replica(PARENT).state.pruned_to == msgpack.encode("d"))
+
+    cluster.crash(late.node, losing="nothing")
+    cluster.watch.with_newer_prune.add(late.node)
     cluster.start(late.node)
 
     story.finish()

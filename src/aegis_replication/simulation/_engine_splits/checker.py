@@ -37,14 +37,20 @@ class SplitChecker(OwnShardChecker):
         super().__init__(*arguments)
         self.on_engine_step: Callable[[Host, EngineStep], None] = lambda host, step: None
         self.unable_to_copy: set[NodeId] = set()
+        self.with_newer_prune: set[NodeId] = set()  # an engine takes its version when it is created
         self.ticks: Counter[GroupId | None] = Counter()  # the most periodic commands that a replica has applied
-        self._states: dict[tuple[GroupId | None, LogIndex], State] = {}
+        self._states: dict[tuple[GroupId | None, LogIndex], tuple[State, bool]] = {}
         self._broken: list[InvariantBroken] = []  # raised in the next turn, since a node catches an engine's errors
 
-    def on_stored(self, replica: ReplicaInfo, index: LogIndex, state: State) -> None:
-        """Check that all engines of a shard store the same data for one entry, be it applied, received or copied."""
-        if state != (known := self._states.setdefault((replica.shard, index), state)):
-            detail = f"shard {replica.shard}: {replica.node} stores {state} for entry {index}, and another {known}"
+    def on_stored(self, replica: ReplicaInfo, index: LogIndex, state: State, *, is_pruning: bool) -> None:
+        """Check that all engines of a shard store the same data for one entry, except for what they still prune."""
+        own = {key: calls for key, calls in state.rows.items() if replica.owns(key)}
+        if not is_pruning and (foreign := sorted(state.rows.keys() - own.keys())):
+            detail = f"shard {replica.shard}: {replica.node} stores {foreign} for entry {index}"
+            self._broken.append(InvariantBroken("a pruned shard holds only its keys", detail))
+        stored = State(own, state.ticks), is_pruning
+        if stored != (known := self._states.setdefault((replica.shard, index), stored)):
+            detail = f"shard {replica.shard}: {replica.node} stores {stored} for entry {index}, and another {known}"
             self._broken.append(InvariantBroken("machines agree", detail))
 
     def on_periodic(self, replica: ReplicaInfo, state: State) -> None:

@@ -21,7 +21,7 @@ _FAULTS_PER_SPLIT: Final = 2
 FAULT_COUNTERS: Final = (
     *(f"{kind}_while_{step}" for kind in ("crash", "crash_all") for step in _STEPS),
     *_KINDS,
-    *("copy_failed", "machine_set_back", "replica_freed"),
+    *("copy_failed", "machine_set_back", "replica_freed", "prune_changed"),
 )
 
 
@@ -34,6 +34,8 @@ class SplitFaults(Injector):
         super().__init__(cluster, cluster.clock.random("split faults"))
         self._aimed: list[tuple[str, str]] = []  # a step, and a kind of fault
         cluster.watch.on_step = cluster.watch.on_engine_step = self._on_step
+        self._versions = cluster.clock.random("prune versions")
+        cluster.watch.with_newer_prune.update(node for node in cluster.nodes if self._versions.random() < 0.5)
 
     def aim(self) -> None:
         """Draw the faults for the next split."""
@@ -68,8 +70,11 @@ class SplitFaults(Injector):
         self._cluster.clock.after(self._draw_duration_ms(), end, *arguments)
 
     def inject_crash(self, node: NodeId) -> None:
-        """Cut the power of a node, or kill its process."""
+        """Cut the power of a node, or kill its process. It may return with the other version of `prune`."""
         self._cluster.crash(node, losing=self._random.choice(("some", "unsynced", "nothing")))
+        if self._versions.random() < 0.5:
+            self._cluster.watch.with_newer_prune ^= {node}
+            self._cluster.faults["prune_changed"] += 1
         self._end_later(self._start_if_down, node)
 
     def inject_crash_all(self, _: NodeId) -> None:
