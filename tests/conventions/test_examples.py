@@ -30,6 +30,7 @@ LAST = {
     "sharded_orders.py": "each order is there once: True",
     "sharded_sql.py": "sum of all shards: 21",
     "sharded_sql_engine.py": "sum of all shards: 21",
+    "change_feed.py": "after the split: ('py', None)",
     "sql_engine.py": "accounts: [('ada', 70), ('bob', 30)]",
     "two_phase_commit.py": "committed",
     "watch_the_cluster.py": "still degraded",
