@@ -212,6 +212,7 @@ class RocksDB(Tenants):
 
     def checkpoint(self, directory: Path) -> None:
         """Link the files."""
+        self.db.flush()  # the next call would wait for this with the GIL held
         self.rocks.Checkpoint(self.db).create_checkpoint(str(directory / "db"))
 
 
