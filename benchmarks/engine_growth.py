@@ -1,0 +1,233 @@
+"""Measure how long calls wait while a database grows with `shards="auto"` and the default settings.
+
+One caller loads batches into three local nodes. Beside it, others write a row, read one, and ask all shards; only the
+last has more than the default timeout. Then all nodes are killed and restarted, a fourth joins, and a backup is taken.
+It needs free space of seven times the data.
+
+    python benchmarks/engine_growth.py [--mib 1024] [--row-bytes 100] [--keys] [--plot FILE.svg]
+"""
+
+import argparse
+import asyncio
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from helpers import growing_rows, latency_chart
+from helpers.growing_rows import Count, Get, Load, Ping
+from helpers.usage import peak_resident_bytes
+
+import aegis_replication as aegis
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.shard.catalog import FIRST_ENTRY
+from aegis_replication.state_machine.commands import Put
+
+MIB, GIB = 1 << 20, 1 << 30
+BATCH_BYTES, KEY_BYTES = 1_000_000, 10
+PATIENT_SECONDS = 1800.0
+
+
+class Engine:
+    """The calls of the benchmark on the SQLite engine."""
+
+    def __init__(self, db: aegis.Client) -> None:
+        self.db = db
+
+    async def load(self, rows: dict[str, bytes]) -> None:
+        """Store rows."""
+        await self.db.call_batch(Load(rows))
+
+    async def get(self, key: str) -> None:
+        """Read one row."""
+        await self.db.query(Get(key))
+
+    async def ask_all(self) -> None:
+        """Get a quick answer from every shard."""
+        await self.db.query_all(Ping(), timeout=PATIENT_SECONDS)
+
+    async def count(self) -> int:
+        """Return the number of rows."""
+        return sum(await self.db.query_all(Count(), timeout=PATIENT_SECONDS))
+
+
+class Keys(Engine):
+    """The same calls on the built-in keys."""
+
+    async def load(self, rows: dict[str, bytes]) -> None:
+        """Store rows with one batch for each shard, because a batch across shards is a transaction."""
+        shards, parts = await self.db.shard_map(), defaultdict(list)
+        for key, value in rows.items():
+            parts[shards.shard_for_key(key).id].append(Put(key.encode(), value))
+        await asyncio.gather(*map(self.db.write_batch, parts.values()))
+
+    async def get(self, key: str) -> None:
+        """Read one row."""
+        await self.db.get(key)
+
+    async def ask_all(self) -> None:
+        """Get a quick answer from every shard."""
+        await self.db.count(prefix="absent", timeout=PATIENT_SECONDS)
+
+    async def count(self) -> int:
+        """Return the number of rows."""
+        return await self.db.count(timeout=PATIENT_SECONDS)
+
+
+class Growth:
+    """One load, and the record of its calls."""
+
+    def __init__(self, store: Engine) -> None:
+        self.store, self.began, self.rows, self.is_over = store, time.monotonic(), 0, False
+        self.calls: dict[str, list[tuple[float, float]]] = {"batch": [], "write": [], "query": [], "all shards": []}
+        self.failures: Counter[str] = Counter()
+        self.doublings: dict[str, float] = {}  # when the number of shards reached each power of two
+
+    @property
+    def seconds(self) -> float:
+        """The time since the load began."""
+        return time.monotonic() - self.began
+
+    async def run(self, nodes: LocalProcesses, size_bytes: int, row_bytes: int) -> None:
+        """Load the data beside the probes, and wait for the last splits."""
+        store, numbers = self.store, count()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._probe("write", lambda: store.load({f"probe{next(numbers)}": b""}), rows=1))
+            tasks.create_task(self._probe("query", lambda: store.get(f"{next(numbers):0{KEY_BYTES}}")))
+            tasks.create_task(self._probe("all shards", store.ask_all))
+            tasks.create_task(self._show_progress(row_bytes))
+            for start in range(0, size_bytes, GIB):
+                began, end = self.seconds, min(start + GIB, size_bytes)
+                await self._load(range(start // row_bytes, end // row_bytes), row_bytes)
+                report(f"GiB {start // GIB + 1}, MiB/s", f"{(end - start) / MIB / (self.seconds - began):.1f}")
+            await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
+            await store.ask_all()
+            self.is_over = True
+
+    async def _load(self, numbers: range, row_bytes: int) -> None:
+        """Store the rows with these numbers, and with random values."""
+        random, step = Random(numbers.start), BATCH_BYTES // row_bytes
+        for first in range(0, len(numbers), step):
+            rows = {f"{n:0{KEY_BYTES}}": random.randbytes(row_bytes - KEY_BYTES) for n in numbers[first : first + step]}
+            await self._time("batch", self.store.load(rows), len(rows))
+
+    async def _probe(self, kind: str, call: Callable[[], Awaitable[None]], rows: int = 0) -> None:
+        """Repeat a call until the load is over."""
+        while not self.is_over:
+            await self._time(kind, call(), rows)
+            await asyncio.sleep(0.25)
+
+    async def _time(self, kind: str, call: Awaitable[None], rows: int) -> None:
+        """Record the duration and the outcome of a call that adds `rows`."""
+        start = self.seconds
+        try:
+            await call
+            self.rows += rows
+        except aegis.AegisError as error:
+            self.failures[kind] += 1
+            print(f"{start:.0f} s: {kind}: {error!r}", file=sys.stderr)
+        self.calls[kind].append((start, self.seconds - start))
+
+    async def _show_progress(self, row_bytes: int) -> None:
+        """Follow the number of shards, and print a line every ten seconds."""
+        for turn in count():
+            shards = len(await self.store.db.shard_map(timeout=PATIENT_SECONDS))
+            self.doublings.setdefault(str(1 << shards.bit_length() - 1), self.seconds)
+            if turn % 10 == 0:
+                longest = max((seconds for _, seconds in self.calls["batch"]), default=0)
+                size = f"{self.rows * row_bytes // MIB:,} MiB in {shards} shards"
+                print(f"{self.seconds:.0f} s: {size}; longest batch {longest:.1f} s", file=sys.stderr)
+            if self.is_over:
+                return
+            await asyncio.sleep(1)
+
+
+def report(name: str, value: object) -> None:
+    """Print one row of the Markdown table."""
+    print(f"| {name} | {value} |", flush=True)
+
+
+@contextmanager
+def timed(name: str) -> Iterator[None]:
+    """Report the duration of a block."""
+    began = time.monotonic()
+    yield
+    report(f"{name}, s", f"{time.monotonic() - began:.1f}")
+
+
+def count_handovers(nodes: LocalProcesses) -> int:
+    """Return how often a leader has handed over, as it does for balance. No metric tells that from an election."""
+    return sum(node.log_path.read_text().count("transferred leadership") for node in nodes.nodes.values())
+
+
+async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> int:
+    """Load the data, report on that, and return the number of acknowledged rows."""
+    growth, terms, earlier_handovers = Growth(store), nodes.terms(), count_handovers(nodes)
+    with timed("Growth"):
+        await growth.run(nodes, asked.mib * MIB, asked.row_bytes)
+    new_terms = sum(term - terms.get(group, FIRST_ENTRY.term + 1) for group, term in nodes.terms().items())
+    handovers = count_handovers(nodes) - earlier_handovers
+    report("Shards", len(await store.db.shard_map()))
+    for kind, calls in growth.calls.items():
+        report(f"Longest call: {kind}, s", f"{max(seconds for _, seconds in calls):.1f}")
+    report("Failed calls", f"{growth.failures.total()} of {sum(map(len, growth.calls.values())):,}")
+    report("Handovers", handovers)
+    report("Elections, besides each new shard's first", new_terms - handovers)
+    report("Peak memory of a node, MiB", max(peak_resident_bytes(node.pid) for node in nodes.nodes.values()) // MIB)
+    if asked.plot:
+        title = (
+            f"{'The disk store' if asked.keys else 'SQLite'}: {asked.mib:,} MiB in rows of {asked.row_bytes:,} bytes"
+        )
+        asked.plot.write_text(latency_chart.draw(title, growth.calls, growth.doublings))
+    return growth.rows
+
+
+async def operate(nodes: LocalProcesses, store: Engine) -> None:
+    """Time a restart, a fourth node and a backup."""
+    with timed("Restart of all nodes"):
+        nodes.kill_all()
+        nodes.start()
+        await store.ask_all()
+    with timed("A fourth node gets its share"):
+        nodes.add("n4").start()
+        await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
+    with timed("Backup"):
+        await store.db.backup(nodes.directory / "backup", timeout=PATIENT_SECONDS)
+    report("Peak memory since the restart, MiB", max(peak_resident_bytes(n.pid) for n in nodes.nodes.values()) // MIB)
+
+
+async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
+    """Run the benchmark on started nodes."""
+    async with aegis.connect(nodes.url) as db:
+        store = (Keys if asked.keys else Engine)(db)
+        acknowledged = await grow(nodes, store, asked)
+        await operate(nodes, store)
+        report("Rows stored; acknowledged", f"{await store.count():,}; {acknowledged:,}")
+
+
+def main() -> None:
+    """Print a Markdown table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--mib", type=int, default=1024, help="the size of all keys and values (1024)")
+    parser.add_argument("--row-bytes", type=int, default=100, help="the size of a key with its value (100)")
+    parser.add_argument("--keys", action="store_true", help="use built-in keys on the disk store instead of SQLite")
+    parser.add_argument("--plot", type=Path, help="draw the latency over time into this SVG file")
+    asked = parser.parse_args()
+    options = ["--store", "disk"] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:Rows"]
+    options += ["--log-level", "debug"]  # at which shards log their handovers
+    print("| Measure | Result |\n| --- | ---: |")
+    with (
+        tempfile.TemporaryDirectory(prefix="engine-growth-") as directory,
+        LocalProcesses(Path(directory), sharding=aegis.Sharding(auto=True), options=options) as nodes,
+    ):
+        nodes.start_and_wait()
+        asyncio.run(measure(nodes, asked))
+
+
+if __name__ == "__main__":
+    main()
