@@ -9,6 +9,7 @@ It needs free space of seven times the data.
 
 import argparse
 import asyncio
+import re
 import sys
 import tempfile
 import time
@@ -25,7 +26,6 @@ from helpers.usage import peak_resident_bytes
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
-from aegis_replication.shard.catalog import FIRST_ENTRY
 from aegis_replication.state_machine.commands import Put
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -160,24 +160,26 @@ def timed(name: str) -> Iterator[None]:
     report(f"{name}, s", f"{time.monotonic() - began:.1f}")
 
 
-def count_handovers(nodes: LocalProcesses) -> int:
-    """Return how often a leader has handed over, as it does for balance. No metric tells that from an election."""
-    return sum(node.log_path.read_text().count("transferred leadership") for node in nodes.nodes.values())
+def count_new_leaders(nodes: LocalProcesses) -> tuple[int, int]:
+    """Return the handovers, and the elections after each group's first. Only the logs tell them apart."""
+    logs = "".join(node.log_path.read_text() for node in nodes.nodes.values())
+    won = set(re.findall(r"group=(\d+) \S+ term=(\d+) .*: won election", logs))
+    handed = won.intersection(re.findall(r"group=(\d+) \S+ term=(\d+) .* transferred leadership", logs))
+    return len(handed), len(won - handed) - len(nodes.terms())
 
 
 async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> int:
     """Load the data, report on that, and return the number of acknowledged rows."""
-    growth, terms, earlier_handovers = Growth(store), nodes.terms(), count_handovers(nodes)
+    growth = Growth(store)
     with timed("Growth"):
         await growth.run(nodes, asked.mib * MIB, asked.row_bytes)
-    new_terms = sum(term - terms.get(group, FIRST_ENTRY.term + 1) for group, term in nodes.terms().items())
-    handovers = count_handovers(nodes) - earlier_handovers
+    handovers, elections = count_new_leaders(nodes)
     report("Shards", len(await store.db.shard_map()))
     for kind, calls in growth.calls.items():
         report(f"Longest call: {kind}, s", f"{max(seconds for _, seconds in calls):.1f}")
     report("Failed calls", f"{growth.failures.total()} of {sum(map(len, growth.calls.values())):,}")
-    report("Handovers", handovers)
-    report("Elections, besides each new shard's first", new_terms - handovers)
+    report("Handovers for balance", handovers)
+    report("Elections, besides each new shard's first", elections)
     report("Peak memory of a node, MiB", max(peak_resident_bytes(node.pid) for node in nodes.nodes.values()) // MIB)
     if asked.plot:
         title = (

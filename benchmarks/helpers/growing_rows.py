@@ -74,10 +74,11 @@ class Rows(TransactionalEngine, Splittable):
         self.db.executescript("pragma synchronous = full; pragma user_version = 1; pragma synchronous = normal")
 
     def sizes(self) -> list[tuple[str, int]]:
-        """Return a sample of about 10,000 rows."""
-        step = self.db.execute("select count(*) / 10000 + 1 from items").fetchone()
-        sample = "select key, ?1 * (length(key) + length(value)) from items where random() % ?1 = 0"
-        return self.db.execute(sample, step).fetchall()
+        """Return a sample of several thousand rows, in which a row's chance is its size divided by `unit`."""
+        unit = self.db.execute("pragma page_count").fetchone()
+        rows = "select key, length(key) + length(value) as size from items"
+        sample = f"select key, max(size, ?1) from ({rows}) where abs(random() % ?1) < size"
+        return self.db.execute(sample, unit).fetchall()
 
     def prune(self, after: str | None) -> str | None:
         """Delete those of the next rows that belong to the other half."""

@@ -90,6 +90,8 @@ class SplitGuard:
         if checkpoints is not None and not replica.halted:
             if lack := checkpoints.describe_lack(need_bytes):
                 return _NO_ROOM + lack
+            if lack := checkpoints.describe_descriptor_lack():
+                return lack
             if checkpoints.failure and not self._tasks.is_copying and self.begin_attempt():
                 self._tasks.try_checkpoint(self.end_attempt)
         return self.fault() or replica.own_shortage

@@ -1,4 +1,7 @@
-"""The turns in which a node's engines split. Orders pile up behind an obstacle, and mustn't all begin when it ends.
+"""The turns in which a node's engines split: one at a time, from the copy to the end of the pruning.
+
+Hash shards fill up together, and orders pile up behind an obstacle. Side by side, their copies and their pruning would
+share the disk, and each pause would last as long as all of them.
 
 An order waits only for splits that have begun and for older orders, so there is no cycle. Each of those keeps others
 waiting for a limited time, so one that is stuck for an unknown cause starves none.
@@ -9,16 +12,15 @@ from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId
 
-TURNS: Final = 2
 ORDER_TURN_MS: Final = 10_000.0
-COPY_TURN_MS: Final = 120_000.0
+SPLIT_TURN_MS: Final = 120_000.0
 
 
 class Turn:
     """The place of one replica's split among those of its node."""
 
     def __init__(self) -> None:
-        self.obstacle = ""  # names the splits for which this one waits
+        self.obstacle = ""  # names the split for which this one waits
         self.until_ms: float | None = None  # when it stops keeping others waiting; None: it has no turn
 
 
@@ -38,15 +40,13 @@ def assign_turns(candidates: Iterable[Candidate]) -> None:
     holders: list[GroupId] = []
     for shard, turn, has_begun, is_blocked, now_ms in candidates:
         ahead = earlier if is_blocked else holders  # a shared obstacle may end before the next call
-        turn.obstacle = ""
-        if not has_begun and len(ahead) >= TURNS:
-            first = " and ".join(map(str, ahead[:TURNS]))
-            turn.obstacle = f"shards {first} come first, because a node copies only {TURNS} at a time"
+        must_wait = ahead and not has_begun
+        turn.obstacle = f"shard {ahead[0]} comes first, because a node splits one shard at a time" if must_wait else ""
         earlier.append(shard)
         if is_blocked or turn.obstacle:
             turn.until_ms = None
             continue
         if turn.until_ms is None:
-            turn.until_ms = now_ms + (COPY_TURN_MS if has_begun else ORDER_TURN_MS)
+            turn.until_ms = now_ms + (SPLIT_TURN_MS if has_begun else ORDER_TURN_MS)
         if now_ms < turn.until_ms:
             holders.append(shard)
