@@ -21,7 +21,6 @@ from aegis_replication.shard import Shard
 from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, StorageEngine, handles
 
 PAGE_ROWS = 500
-SAMPLE_ROWS = 5_000  # of each table
 
 Change = tuple[str, str | None]  # a name, and its URL or None for a deletion
 Cursor = tuple[int, float]  # a change's number and time, because a restored backup reuses numbers
@@ -126,10 +125,11 @@ class FeedLinks(StorageEngine, Splittable):
             self.db.execute(f"delete from {table} where number < ?", last)
 
     def sizes(self) -> Iterator[tuple[str, int]]:
+        unit = self.db.execute("pragma page_count").fetchone()  # a row's chance is its size divided by this
         for table in "links", "changes":
-            step = self.db.execute(f"select count(*) / ? + 1 from {table}", [SAMPLE_ROWS]).fetchone()
-            size = "length(name) + ifnull(length(url), 0)"
-            yield from self.db.execute(f"select name, ?1 * ({size}) from {table} where random() % ?1 = 0", step)
+            rows = f"select name, length(name) + ifnull(length(url), 0) as size from {table}"
+            sample = f"select name, max(size, ?1) from ({rows}) where abs(random() % ?1) < size"
+            yield from self.db.execute(sample, unit)
 
     def prune(self, after: Any) -> int | None:
         page = "select number, name from changes where number > ? order by number limit ?"

@@ -27,13 +27,18 @@ def test_engine_keeps_the_contract(page, monkeypatch):
     check_machine(page.GrowingLinks, commands, [*map(page.Resolve, "ab")])
 
 
-def test_large_shard_is_sized_by_a_scaled_sample(page, tmp_path):
+def test_large_shard_is_sized_by_a_sample_that_keeps_large_rows(page, tmp_path):
     with closing(page.GrowingLinks()) as engine:
         engine.open(tmp_path)
-        engine.db.create_function("random", 0, iter(range(10_000)).__next__)
+        engine.db.create_function("random", 0, iter(range(10_001)).__next__)
         engine.begin()
         assert engine.db.in_transaction
         engine.db.executemany("insert into links values (?, 'url')", [(f"{n:07}",) for n in range(10_000)])
+        engine.db.execute("insert into links values ('large', ?)", [100_000 * "x"])
         engine.commit()
 
-        assert [size for _, size in engine.sizes()] == 5_000 * [20]
+        sizes = dict(engine.sizes())
+
+        assert sizes.pop("large") == 100_005
+        assert len(sizes) < 2_000
+        assert sum(sizes.values()) == pytest.approx(100_000, rel=0.05)
