@@ -137,7 +137,8 @@ class Growth:
         """Follow the number of shards, and print a line every ten seconds."""
         for turn in count():
             shards = len(await self.store.db.shard_map(timeout=PATIENT_SECONDS))
-            self.doublings.setdefault(str(1 << shards.bit_length() - 1), self.seconds)
+            if shards >= 4:  # earlier labels would overlap
+                self.doublings.setdefault(str(1 << shards.bit_length() - 1), self.seconds)
             if turn % 10 == 0:
                 longest = max((seconds for _, seconds in self.calls["batch"]), default=0)
                 size = f"{self.rows * row_bytes // MIB:,} MiB in {shards} shards"
