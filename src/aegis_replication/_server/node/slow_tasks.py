@@ -75,7 +75,7 @@ def _is_stuck(running: RunningTask) -> bool:
         task.purpose is Purpose.QUERY and task.is_wanted(running.item, running.taken_ms)
     ):
         return False
-    is_brief = task.purpose in (Purpose.COMMAND, Purpose.QUERY, Purpose.FLUSH)
+    is_brief = task.purpose in (Purpose.COMMAND, Purpose.DRY_RUN, Purpose.QUERY, Purpose.FLUSH)
     return system_time() - running.thread.progressed_at >= (STUCK_SECONDS if is_brief else WHOLE_STATE_STUCK_SECONDS)
 
 

@@ -1,0 +1,95 @@
+"""The writer's part of a dry run: it calls exactly the handlers that applying the next entry would call."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol, Union
+
+import msgspec
+
+from aegis_replication._base.ids import SessionId
+from aegis_replication._core.transactions.engine_participant import EngineParticipant
+from aegis_replication._core.transactions.engine_steps import StepWithPart, decode_step, is_step, part_of
+from aegis_replication.state_machine._threaded import ThreadedMachine
+from aegis_replication.state_machine.base import INVALID, Failure, SessionCommand
+from aegis_replication.state_machine.own import describe_error
+from aegis_replication.state_machine.sessions import SessionForecast
+
+_REPEAT_MS: Final = 20.0  # after which an exception ends the entry, instead of repeating the commands before it
+
+
+class DryRunMachine(Protocol):
+    """An engine that can run commands and undo them."""
+
+    def run_dry(self, stamp: int, run: Callable[[], int]) -> int:
+        """Call `run` at the time of `stamp`, undo its changes, and return its result."""
+
+    def try_command(self, command: Any) -> Any:
+        """Return the result of a command's handler, or raise its exception."""
+
+
+class DryRunner:
+    """The CommandTester of one engine."""
+
+    def __init__(self, engine: DryRunMachine, own: EngineParticipant, sessions: ThreadedMachine) -> None:
+        self._engine, self._own, self._sessions = engine, own, sessions
+        body: Any = Union[(*own.handlers, None)]
+        self._decode = msgspec.msgpack.Decoder(SessionCommand[body]).decode
+        self._decode_body = msgspec.msgpack.Decoder(body).decode
+        self.position: int | None = None
+
+    def run(self, commands: Sequence[bytes], stamp: int) -> tuple[int, dict[int, Failure]]:
+        """Try the commands, and again without each that raises. An exception of `dry_run` itself halts the replica."""
+        refusals: dict[int, Failure] = {}
+        attempt = partial(self._attempt, commands, stamp, refusals)
+        until_ms = self._sessions.clock_ms() + _REPEAT_MS
+        while True:
+            known = len(refusals)
+            count = self._own.run_as_write(self._engine.run_dry, stamp, attempt)
+            if len(refusals) == known or count == len(commands) or self._sessions.clock_ms() >= until_ms:
+                return count, {position: each for position, each in refusals.items() if position < count}
+
+    def _attempt(self, commands: Sequence[bytes], stamp: int, refusals: dict[int, Failure]) -> int:
+        """Run the commands up to the first that raises, and add its refusal. Return how many an entry may take."""
+        forecast, is_held = SessionForecast(self._sessions, stamp), bool(self._own.intents.prepared)
+        for position, encoded in enumerate(commands):
+            if position in refusals:
+                continue
+            name, sequence, floor, body = self._decode(encoded)  # anew each time, since a handler may change it
+            is_plain = body is not None and not is_step(body)
+            calls = [body] if is_plain else self._commands_in(body)
+            if calls and not forecast.is_certain:
+                return position
+            if calls and not is_held and forecast.admit(name, sequence, floor):
+                self.position = position
+                refusal = self._call_handlers(calls, name, forecast)
+                self.position = None
+                if refusal is not None:
+                    refusals[position] = refusal
+                    return position + 1
+            if not is_plain:  # a step may hold or release the shard, and a new session may evict another
+                forecast.is_certain = False
+        return len(commands)
+
+    def _call_handlers(self, calls: list[Any], name: SessionId, forecast: SessionForecast) -> Failure | None:
+        """Run a command or a transaction's part. Return the refusal if a handler raises."""
+        for command in calls:
+            try:
+                result = self._engine.try_command(command)
+            except Exception as error:
+                cause = ": ".join(describe_error(error))
+                # No session remembers this status, so a client with an uncertain earlier attempt stays uncertain.
+                return Failure(INVALID, f"{type(command).__name__} was refused, because its handler raised {cause}")
+            if result is not None:
+                forecast.add_result(name, result)
+            if type(result) is Failure:
+                break
+        return None
+
+    def _commands_in(self, encoded: bytes | None) -> list[Any]:
+        """Return the commands that a step carries. Those that a Resolve applies were tried with their Prepare."""
+        try:
+            step = None if encoded is None else decode_step(encoded)
+        except msgspec.ValidationError:  # a step of a split
+            return []
+        calls = part_of(step).operations if isinstance(step, StepWithPart) else ()
+        return [self._decode_body(call.body) for call in calls]

@@ -1,0 +1,115 @@
+"""Logs the commands of a DryRunFirst engine only after the leader has tried them.
+
+A logged command can't be dropped safely, but an unlogged one can be refused. A dry run begins when the whole log is
+applied, and counts only if its commands become the next entry, with its stamp. So it sees the state that every replica
+will see. The commands stay in the intake meanwhile.
+
+An empty command, which every release applies without effect, takes the place of one that has raised. Its caller is
+refused only when that entry is applied, so no refusal rests on the state of a deposed leader.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+import msgspec
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.state_machine._threaded import CommandTester
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import NO_SESSION
+
+HANDOVER_PAUSE_MS: Final = 60_000.0
+
+_EMPTY_COMMAND: Final = msgspec.msgpack.encode((NO_SESSION, 0, 0, None))
+_IS_STUCK: Final = "the command was refused, because its handler is stuck: send the work in smaller commands"
+
+
+class _Basis(NamedTuple):
+    """The conditions under which a dry run has begun."""
+
+    last_index: LogIndex
+    queue: list[bytes]  # of the intake, which replaces that list when it drops its commands
+    stamp: int
+
+
+class DryRuns:
+    """The dry runs of one replica, as its event loop sees them."""
+
+    def __init__(self, replica: Replica, tester: CommandTester) -> None:
+        self._replica, self._tester = replica, tester
+        self._basis: _Basis | None = None  # of the running dry run
+        self._has_new_refusal, self._next_handover_ms = False, -inf
+        self.refused = 0  # commands, since this replica has started
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a dry run is in the writer, or waits for it."""
+        return self._basis is not None
+
+    def may_begin(self) -> bool:
+        """Return whether the machine has the state to which the next entry will be applied."""
+        return self._basis is None and self._replica.commands.applied == self._replica.raft.log.last_index
+
+    def begin(self, stamp: int) -> None:
+        """Try the commands of the next entry in the writer, and then propose it."""
+        intake, log, tasks = self._replica.intake, self._replica.raft.log, self._replica.commands.tasks
+        assert tasks is not None, f"the engine of group {self._replica.group} has no tasks"
+        # The log raises a stamp likewise, and sessions expire by its exact value.
+        self._basis = basis = _Basis(log.last_index, intake.commands, max(stamp, log.last_stamp + 1))
+        tasks.start_dry_run(partial(self._tester.run, intake.peek_batch(), basis.stamp), partial(self._finish, basis))
+
+    def _finish(self, basis: _Basis, done: MachineTaskDone, effects: Effects) -> None:
+        """Act on the result of a dry run. If it is outdated, the commands that still wait get another."""
+        self._basis = None
+        count, refusals = done.result()
+        if self._is_current(basis) and self._replica.commands.may_propose():
+            self._propose(count, refusals, basis.stamp)
+
+    def _is_current(self, basis: _Basis) -> bool:
+        """Return whether nothing was logged or dropped since a dry run began."""
+        return self._replica.intake.commands is basis.queue and self._replica.raft.log.last_index == basis.last_index
+
+    def _propose(self, count: int, refusals: Mapping[int, Failure], stamp: int) -> None:
+        """Log the first `count` commands of the intake, with an empty one in place of each that is refused."""
+        batch, callers = self._replica.intake.take(count)
+        for position in refusals:
+            batch[position] = _EMPTY_COMMAND
+        self._replica.commands.propose_batch(batch, callers, stamp, self._replica.now_ms, refusals)
+
+    def on_refused(self, count: int) -> None:
+        """Count the refusals of an applied entry."""
+        self.refused += count
+        self._has_new_refusal = True
+
+    def hand_over_if_due(self) -> bool:
+        """Try a handover after a refusal, unless the last was recent. Return whether one was tried.
+
+        If only this replica raises, as with a damaged file, it then halts as a follower instead of refusing for ever.
+        """
+        is_due = self._has_new_refusal and self._replica.now_ms >= self._next_handover_ms
+        self._has_new_refusal = False
+        if is_due:
+            self._next_handover_ms = self._replica.now_ms + HANDOVER_PAUSE_MS
+            self._replica.hand_over()
+        return is_due
+
+    def refuse_stuck(self, effects: Effects) -> None:
+        """Refuse the command in which a dry run is stuck, or its retries would block each leader in turn."""
+        replica, position = self._replica, self._tester.position
+        if position is None or self._basis is None or replica.intake.commands is not self._basis.queue:
+            return
+        culprit = replica.intake.callers[position]
+
+        def reply(caller: Caller) -> Reply:
+            """Let all other callers retry."""
+            return reply_with(caller, wire.INVALID, _IS_STUCK) if caller == culprit else replica.not_leader(caller)
+
+        self.refused += 1
+        replica.commands.refuse_waiting(reply, effects)

@@ -1,0 +1,44 @@
+"""Runs the handlers of a DryRunFirst engine for commands that aren't logged yet."""
+
+import logging
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, cast
+
+from aegis_replication._base.timed_thread import record_progress
+from aegis_replication._server.storage_engines.declarations import checked_handlers
+from aegis_replication._server.storage_engines.faults import guarded
+from aegis_replication._server.storage_engines.handlers import EPOCH, run_handler
+from aegis_replication.storage_engine import DryRunFirst, StorageEngine
+
+log = logging.getLogger("aegis.node")
+
+
+class DryRunAdapter:
+    """The DryRunMachine of one engine. Only its writer uses this."""
+
+    def __init__(self, engine: StorageEngine) -> None:
+        self._engine, self._methods = engine, checked_handlers(engine)
+        self._reported: set[tuple[type, type]] = set()
+
+    @guarded
+    def run_dry(self, stamp: int, run: Callable[[], int]) -> int:
+        """Call `run` at the time of `stamp`, undo its changes, and return its result."""
+        self._engine.now = EPOCH + timedelta(milliseconds=stamp >> 16)
+        with cast(DryRunFirst, self._engine).dry_run():
+            return run()
+        raise RuntimeError("`dry_run` has suppressed an exception: let it propagate")
+
+    @guarded
+    def try_command(self, command: Any) -> Any:
+        """Return the result of a command's handler. Its first exception of each type is logged."""
+        try:
+            return run_handler(self._methods[type(command)], command, is_timed=False)
+        except BaseException as error:
+            if (kind := (type(command), type(error))) not in self._reported:
+                self._reported.add(kind)
+                line = "node=%s: the handler of %s has raised in a dry run; later errors of this type aren't logged"
+                log.exception(line, self._engine.replica.node, type(command).__name__)
+            raise
+        finally:
+            record_progress()
