@@ -1,4 +1,4 @@
 """The checks that `testing.check_machine` runs on a StorageEngine.
 
-Reading order: `driver`, `history`, `rules`, `crashes`, `trials`.
+Reading order: `driver`, `history`, `rules`, `crashes`, `trials`, `dry_runs`.
 """

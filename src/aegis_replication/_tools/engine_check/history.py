@@ -5,12 +5,20 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from aegis_replication._tools.engine_check.driver import Driver, Outcome, blaming, require
+from aegis_replication._tools.engine_check.driver import Driver, HandlerRaised, Outcome, blaming, require
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.shard.map import Strategy
-from aegis_replication.storage_engine import StorageEngine
+from aegis_replication.storage_engine import DryRunFirst, StorageEngine
+
+
+class FailedCommand(NamedTuple):
+    """A command of a DryRunFirst engine whose handler raises at `position`, so that no log would hold it."""
+
+    position: int
+    command: Any
+    outcome: Outcome
 
 
 class History:
@@ -26,7 +34,8 @@ class History:
     ) -> None:
         self.strategy = strategy
         self._make, self._root, self._numbers = make, root, count(1)
-        self.commands, self.queries, self.end = commands, queries, len(commands)
+        self.commands, self.queries, self.end = [*commands], queries, len(commands)
+        self.failed: list[FailedCommand] = []
         self.outcomes: list[Outcome] = []
         self.answers: list[list[Outcome]] = []  # by position
         self.digests: list[bytes | None] = []
@@ -35,15 +44,31 @@ class History:
         self.queries_reading_now: list[Any] = []
 
     def record(self) -> None:
-        """Apply the commands one by one to the first replica."""
+        """Apply the commands one by one to the first replica. Move those that a dry run would refuse to `failed`."""
+        while failed := self._record_until_failure():
+            self.failed.append(failed)
+            del self.commands[failed.position]
+            self.end -= 1
+
+    def _record_until_failure(self) -> FailedCommand | None:
+        """Continue the record on a new replica, so that it doesn't depend on `dry_run` to undo a failed command."""
         with self.replica() as first:
-            self._record_state(first)
-            for position, command in enumerate(self.commands):
-                self.outcomes += first.begin(position, [command])
+            if not self.answers:
+                self._record_state(first)
+            with blaming("a handler isn't deterministic, a query changes the state, or engines share state"):
+                self.replay(first, 0, start := len(self.outcomes), asks=False)
+            for position, command in enumerate(self.commands[start:], start):
+                try:
+                    self.outcomes += first.begin(position, [command])
+                except HandlerRaised as raised:
+                    if not isinstance(first.engine, DryRunFirst):
+                        raise
+                    return FailedCommand(position, command, Outcome("raises", raised.__cause__))
                 first.engine.commit()
                 self._record_state(first)
                 if self.difference(self.answers[-1], position):
                     self.changes.append(position)
+        return None
 
     def _record_state(self, first: Driver) -> None:
         """Append the current answers and digest."""
