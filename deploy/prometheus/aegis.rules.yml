@@ -105,6 +105,17 @@ groups:
             copy of the engine's files, or correct its `checkpoint` method. The alert ends with the replica's next
             successful checkpoint, or with a restart of its node.
 
+      - alert: AegisCommandsRefused
+        expr: sum by (job, group) (increase(aegis_engine_dry_runs_refused_total[15m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: group {{ $labels.group }} has refused commands after their dry runs"
+          description: >-
+            A handler of your storage engine has raised or hung. The refused commands have changed nothing. Search the
+            nodes' logs for "dry run" to find the traceback. Correct the handler, or let it raise CommandFailed for
+            such input. If only one node refuses commands, check its engine's files.
+
       - alert: AegisFollowerBehind
         expr: aegis_raft_peer_match_lag_entries > 10000
         for: 5m

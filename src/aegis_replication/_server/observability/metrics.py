@@ -77,12 +77,13 @@ METRICS: Final = (
     _gauge("raft_peer_last_contact_seconds", "time since the peer's last message; leader only", "group", "peer"),
     _histogram(
         "engine_duration",
-        "a storage engine's work: start, command, batch (which includes its commands), query, flush, checkpoint, copy, "
-        "digest, backup, load or stop",
+        "a storage engine's work: start, command, batch (which includes its commands), dry_run, query, flush, "
+        "checkpoint, copy, digest, backup, load or stop",
         "group",
         "work",
     ),
     _gauge("engine_checkpoint_failed", "1 if a storage engine's last checkpoint has failed", "group"),
+    _counter("engine_dry_runs_refused", "commands that this node has refused as leader after a dry run", "group"),
     _gauge("engine_running_seconds", "age of a storage engine's oldest running work; 0 if it is idle", "group"),
     _gauge("watch_polls", "waiting watch requests", "group"),
     _gauge("history_rows", "changes in the history", "group"),

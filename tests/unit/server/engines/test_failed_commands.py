@@ -1,0 +1,69 @@
+"""Tests what an operator learns about a command whose handler has raised."""
+
+import asyncio
+import sys
+import traceback
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._server.node.metrics import node_metrics
+from aegis_replication._server.storage_engines.directories import EngineDirectories
+from aegis_replication.storage.directory import FAILED_COMMAND_NAME, has_replica_files
+from tests.support.dry_run_engines import TOO_LARGE, Numbers, Put, Unguarded
+from tests.support.storage_engines import Controls
+from tests.support.tally_clusters import cluster_of, until
+
+FAILING = Put({"hunter2": TOO_LARGE})
+
+
+async def failure_in(directory, shards):
+    async with cluster_of(Unguarded, Controls(), 1, shards=shards, directory=directory) as cluster:
+        await (db := cluster.client()).call(Put({"a": 1}))
+        replica = (node := cluster.nodes["n1"]).replica(2 if shards else 1)
+        calling = asyncio.ensure_future(db.call(FAILING))
+        await until(lambda: replica.halted or node.failure)
+        calling.cancel()
+        await asyncio.gather(calling, return_exceptions=True)
+        return replica.halted if shards else "".join(traceback.format_exception_only(node.failure))
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+async def test_the_error_names_a_private_file_in_place_of_the_command(shards, tmp_path, caplog):
+    message = await failure_in(tmp_path, shards)
+
+    [path] = tmp_path.rglob(FAILED_COMMAND_NAME)
+    assert path.read_text() == f"{FAILING!r}\n"
+    assert sys.platform == "win32" or path.stat().st_mode & 0o777 == 0o600
+    assert f"\nThe command is saved until the next start in {path}" in caplog.text
+    assert message.count(str(path)) == 1
+    assert "hunter2" not in message + caplog.text
+
+
+async def test_a_failure_to_save_keeps_the_error_of_the_handler(tmp_path, monkeypatch):
+    monkeypatch.setattr(EngineDirectories, "save_failed", lambda *_: (tmp_path / "missing" / "file").touch())
+
+    assert "OverflowError" in await failure_in(tmp_path, 1)
+
+
+def test_a_start_deletes_the_file(tmp_path):
+    path = (directories := EngineDirectories(tmp_path, is_kept=True)).save_failed(FAILING)
+    directories.clean()
+
+    assert not path.exists()
+
+
+def test_the_file_does_not_count_as_state(tmp_path):
+    EngineDirectories(tmp_path, is_kept=True).save_failed(FAILING)
+
+    assert not has_replica_files(tmp_path)
+
+
+async def test_a_failure_in_a_dry_run_is_counted_instead_of_saved(tmp_path):
+    async with cluster_of(Numbers, Controls(), 1, directory=tmp_path) as cluster:
+        with pytest.raises(aegis.InvalidCommand):
+            await cluster.client().call(FAILING)
+
+        samples = node_metrics(cluster.nodes["n1"])
+        assert [each.value for each in samples if each.name == "aegis_engine_dry_runs_refused_total"] == [1]
+        assert not [*tmp_path.rglob(FAILED_COMMAND_NAME)]
