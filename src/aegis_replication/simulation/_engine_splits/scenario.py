@@ -16,6 +16,7 @@ from aegis_replication.simulation._engines import EngineKind
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import running
 from aegis_replication.simulation.network import Weather
+from aegis_replication.simulation.shards.transaction_clients import Script
 
 _RECOVERY_MS: Final = 30_000.0
 _CALLS_BY_CLIENT: Final = (
@@ -97,7 +98,7 @@ class EngineSplitRun(Run):
             client.stopped = True
         ticks = cluster.watch.ticks.copy()
         last = SplitClient(cluster)
-        last.run(last.migrate())  # also ends the waiting queries
+        last.run(self._last_call(last))  # also ends the waiting queries
         self._await(lambda: last.script is None, "a shard takes no command")
         for client in self._clients:
             client.crash()
@@ -106,6 +107,10 @@ class EngineSplitRun(Run):
             "a periodic command doesn't resume",
         )
         cluster.recover(within_ms=_RECOVERY_MS)
+
+    def _last_call(self, client: SplitClient) -> Script:
+        """Return the script which shows that each shard takes commands."""
+        return client.migrate()
 
     def check(self) -> None:
         """Check the states and the history."""

@@ -7,6 +7,7 @@ from aegis_replication._core.consensus.messages import InstallSnapshot, Message
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS
 from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
+from aegis_replication._core.services.storage_engines.dry_runs import DryRuns
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
 from aegis_replication.state_machine.coordination import Renew, Tick, Track
@@ -98,6 +99,7 @@ class StampChecker:
 
     def __init__(self) -> None:
         self._last_stamp_by_leader: dict[NodeId, tuple[Term, LogIndex, int, float]] = {}
+        self._dry_run_began_ms: dict[tuple[NodeId, int], float] = {}  # by leader and stamp
         self.donor_ms = 0  # the time of the shard that was taken over last, to which stamps may jump
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
@@ -106,16 +108,19 @@ class StampChecker:
         if not raft.is_leader:
             self._last_stamp_by_leader.pop(node, None)
             return
+        if isinstance(runs := replica.commands.dry_runs, DryRuns) and runs._basis is not None:
+            self._dry_run_began_ms.setdefault((node, runs._basis.stamp), replica.now_ms)
         before = self._last_stamp_by_leader.get(node)
         if log.last_index == log.base.index or (before is not None and before[1] == log.last_index):
             return
         entry = log.get(log.last_index)
         if entry.kind != Kind.COMMANDS or entry.term != raft.term:
             return
-        self._last_stamp_by_leader[node] = (raft.term, entry.index, entry.stamp >> 16, replica.now_ms)
+        stamped_ms = self._dry_run_began_ms.pop((node, entry.stamp), replica.now_ms)
+        self._last_stamp_by_leader[node] = (raft.term, entry.index, entry.stamp >> 16, stamped_ms)
         if before is None or before[0] != raft.term:
             return
-        passed_ms, shown_ms = replica.now_ms - before[3], (entry.stamp >> 16) - before[2]
+        passed_ms, shown_ms = stamped_ms - before[3], (entry.stamp >> 16) - before[2]
         jump_ms = max(0, self.donor_ms - before[2])
         if not SLEW_RATE * passed_ms - 2.0 <= shown_ms <= jump_ms + 2.0 * passed_ms + _SMALL_LEAPS * LEAP_MS:
             raise InvariantBroken(

@@ -1,0 +1,48 @@
+"""Bugs in the dry runs of a storage engine."""
+
+from typing import Any
+
+from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication._core.services.storage_engines.dry_runner import DryRunner
+from aegis_replication._core.services.storage_engines.dry_runs import DryRuns
+from aegis_replication._core.sharding.engine_splitter import EngineSplitter
+from aegis_replication.simulation.mutants.mutant import MutantGroup
+from aegis_replication.state_machine.sessions import SessionForecast
+
+bugs = MutantGroup(scenario="engine-dry-runs")
+
+
+@bugs.instead(DryRuns, "may_begin")
+def dry_run_before_log_applied(runs: DryRuns) -> bool:
+    """A dry run begins although the log has entries that aren't applied."""
+    return not runs.is_running
+
+
+@bugs.around(DryRuns, "_finish")
+def dry_run_refuses_at_once(finish: Any, runs: DryRuns, basis: Any, done: MachineTaskDone, effects: Effects) -> None:
+    """A leader sends a refusal before its entry is committed."""
+    if runs._is_current(basis):
+        for position, failure in done.result()[1].items():
+            effects.replies.append(reply_with(runs._replica.intake.callers[position], *failure))
+    finish(runs, basis, done, effects)
+
+
+@bugs.around(DryRunner, "run")
+def dry_run_ends_at_refusal(run: Any, runner: DryRunner, *arguments: Any) -> Any:
+    """The commands after a failing one must wait for another entry."""
+    count, refusals = run(runner, *arguments)
+    return next(((position + 1, {position: failure}) for position, failure in refusals.items()), (count, {}))
+
+
+@bugs.instead(EngineSplitter, "_yields_to_dry_run")
+def dry_run_starved_by_pruning(splitter: EngineSplitter) -> bool:
+    """Pruning never leaves a turn to the commands."""
+    return False
+
+
+@bugs.instead(SessionForecast, "admit")
+def dry_run_ignores_sessions(forecast: SessionForecast, name: bytes, sequence: int, floor: int) -> bool:
+    """A dry run tries a repeated command, or one whose session expires with its entry."""
+    return not name or name in forecast._machine._sessions
