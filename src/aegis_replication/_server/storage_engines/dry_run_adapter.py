@@ -1,7 +1,7 @@
 """Runs the handlers of a DryRunFirst engine for commands that aren't logged yet."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any, cast
 
@@ -9,6 +9,7 @@ from aegis_replication._base.timed_thread import record_progress
 from aegis_replication._server.storage_engines.declarations import checked_handlers
 from aegis_replication._server.storage_engines.faults import guarded
 from aegis_replication._server.storage_engines.handlers import EPOCH, run_handler
+from aegis_replication.errors import CommandFailed
 from aegis_replication.storage_engine import DryRunFirst, StorageEngine
 
 log = logging.getLogger("aegis.node")
@@ -42,3 +43,12 @@ class DryRunAdapter:
             raise
         finally:
             record_progress()
+
+    @guarded
+    def repeat_commands(self, commands: Iterable[Any]) -> None:
+        """Run the handlers of commands that have passed, for their changes alone."""
+        for command in commands:
+            try:
+                self._methods[type(command)](command)
+            except CommandFailed:
+                continue

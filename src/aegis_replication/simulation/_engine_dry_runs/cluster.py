@@ -1,6 +1,6 @@
 """A simulated cluster whose engines have dry runs, and a command that raises in half of all states."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
 from aegis_replication._core.services.storage_engines.dry_runner import DryRunner
@@ -65,6 +65,11 @@ class _DryRunEngine(ListEngine):
         count = run()
         lists.state, lists.is_dry = state, False
         return count
+
+    def repeat_commands(self, commands: Iterable[Any]) -> None:
+        """Run the handlers of commands that have passed."""
+        for command in commands:
+            self.try_command(command)
 
     def try_command(self, command: Any) -> Any:
         """Return the result of a command's handler, or raise its exception."""

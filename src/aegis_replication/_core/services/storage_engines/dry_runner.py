@@ -1,6 +1,6 @@
 """The writer's part of a dry run: it calls exactly the handlers that applying the next entry would call."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, Union
 
@@ -26,6 +26,20 @@ class DryRunMachine(Protocol):
     def try_command(self, command: Any) -> Any:
         """Return the result of a command's handler, or raise its exception."""
 
+    def repeat_commands(self, commands: Iterable[Any]) -> None:
+        """Run the handlers of commands that have passed, for their changes alone."""
+
+
+class _Progress:
+    """The findings about one entry, which outlast the rollback after an exception."""
+
+    def __init__(self, forecast: SessionForecast) -> None:
+        self.forecast = forecast
+        self.count = 0  # of the commands that are judged
+        self.passed: list[bytes] = []  # those of them whose handlers have returned
+        self.has_failure = False  # whether one of those has refused its command
+        self.refusals: dict[int, Failure] = {}
+
 
 class DryRunner:
     """The CommandTester of one engine."""
@@ -39,38 +53,45 @@ class DryRunner:
 
     def run(self, commands: Sequence[bytes], stamp: int) -> tuple[int, dict[int, Failure]]:
         """Try the commands, and again without each that raises. An exception of `dry_run` itself halts the replica."""
-        refusals: dict[int, Failure] = {}
-        attempt = partial(self._attempt, commands, stamp, refusals)
-        until_ms = self._sessions.clock_ms() + _REPEAT_MS
+        progress = _Progress(SessionForecast(self._sessions, stamp))
+        attempt, until_ms = partial(self._attempt, commands, progress), self._sessions.clock_ms() + _REPEAT_MS
         while True:
-            known = len(refusals)
-            count = self._own.run_as_write(self._engine.run_dry, stamp, attempt)
-            if len(refusals) == known or count == len(commands) or self._sessions.clock_ms() >= until_ms:
-                return count, {position: each for position, each in refusals.items() if position < count}
+            known = len(progress.refusals)
+            progress.count = count = self._own.run_as_write(self._engine.run_dry, stamp, attempt)
+            self.position = None
+            if len(progress.refusals) == known or count == len(commands) or self._sessions.clock_ms() >= until_ms:
+                return count, progress.refusals
 
-    def _attempt(self, commands: Sequence[bytes], stamp: int, refusals: dict[int, Failure]) -> int:
-        """Run the commands up to the first that raises, and add its refusal. Return how many an entry may take."""
-        forecast, is_held = SessionForecast(self._sessions, stamp), bool(self._own.intents.prepared)
-        for position, encoded in enumerate(commands):
-            if position in refusals:
-                continue
-            name, sequence, floor, body = self._decode(encoded)  # anew each time, since a handler may change it
+    def _attempt(self, commands: Sequence[bytes], progress: _Progress) -> int:
+        """Judge further commands, up to the first that raises. Return how many an entry may take."""
+        if progress.passed:
+            try:  # they are decoded anew, since a handler may change its command
+                self._engine.repeat_commands([self._decode(each).body for each in progress.passed])
+            except Exception:  # a fault of this replica, since they have passed on this state
+                return progress.count
+        forecast, is_held = progress.forecast, bool(self._own.intents.prepared)
+        for position in range(progress.count, len(commands)):
+            name, sequence, floor, body = self._decode(commands[position])
             is_plain = body is not None and not is_step(body)
             calls = [body] if is_plain else self._commands_in(body)
             if calls and not forecast.is_certain:
                 return position
             if calls and not is_held and forecast.admit(name, sequence, floor):
                 self.position = position
-                refusal = self._call_handlers(calls, name, forecast)
-                self.position = None
+                refusal = self._call_handlers(calls, name, progress)
+                if refusal is not None and progress.has_failure:
+                    return position  # an error that a handler has caught may have aborted the transaction, as in DuckDB
                 if refusal is not None:
-                    refusals[position] = refusal
+                    forecast.withdraw(name, sequence)
+                    progress.refusals[position] = refusal
                     return position + 1
+                self.position = None
+                progress.passed.append(commands[position])
             if not is_plain:  # a step may hold or release the shard, and a new session may evict another
                 forecast.is_certain = False
         return len(commands)
 
-    def _call_handlers(self, calls: list[Any], name: SessionId, forecast: SessionForecast) -> Failure | None:
+    def _call_handlers(self, calls: list[Any], name: SessionId, progress: _Progress) -> Failure | None:
         """Run a command or a transaction's part. Return the refusal if a handler raises."""
         for command in calls:
             try:
@@ -80,8 +101,9 @@ class DryRunner:
                 # No session remembers this status, so a client with an uncertain earlier attempt stays uncertain.
                 return Failure(INVALID, f"{type(command).__name__} was refused, because its handler raised {cause}")
             if result is not None:
-                forecast.add_result(name, result)
+                progress.forecast.add_result(name, result)
             if type(result) is Failure:
+                progress.has_failure = True
                 break
         return None
 

@@ -8,7 +8,7 @@ An empty command, which every release applies without effect, takes the place of
 refused only when that entry is applied, so no refusal rests on the state of a deposed leader.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
@@ -21,6 +21,7 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.services.storage_engines.periodic import is_periodic
 from aegis_replication.state_machine._threaded import CommandTester
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import NO_SESSION
@@ -29,6 +30,9 @@ HANDOVER_PAUSE_MS: Final = 60_000.0
 
 _EMPTY_COMMAND: Final = msgspec.msgpack.encode((NO_SESSION, 0, 0, None))
 _IS_STUCK: Final = "the command was refused, because its handler is stuck: send the work in smaller commands"
+_NOT_UNDONE: Final = (
+    "the command was refused, because its handler raised, and `dry_run` then failed: see the node's log"
+)
 
 
 class _Basis(NamedTuple):
@@ -43,7 +47,8 @@ class DryRuns:
     """The dry runs of one replica, as its event loop sees them."""
 
     def __init__(self, replica: Replica, tester: CommandTester) -> None:
-        self._replica, self._tester = replica, tester
+        assert replica.commands.tasks is not None, f"the engine of group {replica.group} has no tasks"
+        self._replica, self._tester, self._tasks = replica, tester, replica.commands.tasks
         self._basis: _Basis | None = None  # of the running dry run
         self._has_new_refusal, self._next_handover_ms = False, -inf
         self.refused = 0  # commands, since this replica has started
@@ -53,20 +58,31 @@ class DryRuns:
         """Whether a dry run is in the writer, or waits for it."""
         return self._basis is not None
 
+    @property
+    def may_hand_over(self) -> bool:
+        """Whether a successor could do better than a stuck dry run. It would repeat a periodic command at once."""
+        culprit = self._culprit()
+        return self.is_running and not (culprit and is_periodic(culprit))
+
     def may_begin(self) -> bool:
         """Return whether the machine has the state to which the next entry will be applied."""
         return self._basis is None and self._replica.commands.applied == self._replica.raft.log.last_index
 
     def begin(self, stamp: int) -> None:
         """Try the commands of the next entry in the writer, and then propose it."""
-        intake, log, tasks = self._replica.intake, self._replica.raft.log, self._replica.commands.tasks
-        assert tasks is not None, f"the engine of group {self._replica.group} has no tasks"
+        intake, log = self._replica.intake, self._replica.raft.log
         # The log raises a stamp likewise, and sessions expire by its exact value.
         self._basis = basis = _Basis(log.last_index, intake.commands, max(stamp, log.last_stamp + 1))
-        tasks.start_dry_run(partial(self._tester.run, intake.peek_batch(), basis.stamp), partial(self._finish, basis))
+        run = partial(self._tester.run, intake.peek_batch(), basis.stamp)
+        self._tasks.start_dry_run(run, partial(self._finish, basis))
 
     def _finish(self, basis: _Basis, done: MachineTaskDone, effects: Effects) -> None:
         """Act on the result of a dry run. If it is outdated, the commands that still wait get another."""
+        if done.error is not None and self._culprit():
+            # The replica halts only after that reply has left, or the call's retries would halt each leader in turn.
+            self._refuse_culprit(_NOT_UNDONE, effects)
+            self._tasks.start_dry_run(lambda: None, lambda *_: done.result())
+            return
         self._basis = None
         count, refusals = done.result()
         if self._is_current(basis) and self._replica.commands.may_propose():
@@ -83,10 +99,10 @@ class DryRuns:
             batch[position] = _EMPTY_COMMAND
         self._replica.commands.propose_batch(batch, callers, stamp, self._replica.now_ms, refusals)
 
-    def on_refused(self, count: int) -> None:
-        """Count the refusals of an applied entry."""
-        self.refused += count
-        self._has_new_refusal = True
+    def on_refused(self, callers: Sequence[Caller]) -> None:
+        """Count the refusals of an applied entry. A periodic command would pass the leadership around for ever."""
+        self.refused += len(callers)
+        self._has_new_refusal |= not all(map(is_periodic, callers))
 
     def hand_over_if_due(self) -> bool:
         """Try a handover after a refusal, unless the last was recent. Return whether one was tried.
@@ -102,14 +118,24 @@ class DryRuns:
 
     def refuse_stuck(self, effects: Effects) -> None:
         """Refuse the command in which a dry run is stuck, or its retries would block each leader in turn."""
-        replica, position = self._replica, self._tester.position
-        if position is None or self._basis is None or replica.intake.commands is not self._basis.queue:
+        self._refuse_culprit(_IS_STUCK, effects)
+
+    def _culprit(self) -> Caller | None:
+        """Return the waiting caller of the command that the dry run is at, if any."""
+        intake, position = self._replica.intake, self._tester.position
+        if position is None or self._basis is None or intake.commands is not self._basis.queue:
+            return None
+        return intake.callers[position]
+
+    def _refuse_culprit(self, why: str, effects: Effects) -> None:
+        """If the dry run is at a command, refuse that one, and drop the others."""
+        replica, culprit = self._replica, self._culprit()
+        if culprit is None:
             return
-        culprit = replica.intake.callers[position]
 
         def reply(caller: Caller) -> Reply:
             """Let all other callers retry."""
-            return reply_with(caller, wire.INVALID, _IS_STUCK) if caller == culprit else replica.not_leader(caller)
+            return reply_with(caller, wire.INVALID, why) if caller == culprit else replica.not_leader(caller)
 
         self.refused += 1
         replica.commands.refuse_waiting(reply, effects)

@@ -1,0 +1,51 @@
+"""A forecast of the sessions agrees with applying the entry, for as long as it is certain."""
+
+from random import Random
+
+import msgspec
+import pytest
+
+from aegis_replication.log import FORMAT_HIGHEST, Kind, make_entry
+from aegis_replication.state_machine.commands import SESSION_BYTES
+from aegis_replication.state_machine.sessions import WINDOW, SessionForecast, SessionMachine
+
+NAMES = [bytes([number]) * SESSION_BYTES for number in range(3)]
+RESULT = msgspec.Raw(msgspec.msgpack.encode(bytes(10_000)))
+
+
+class Recorder:
+    kind = "recorder"
+
+    def __init__(self):
+        self.handlers = {int: lambda position: self.ran.append(position) or RESULT}
+
+    def begin(self, entry):
+        self.ran = []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_forecast_admits_exactly_the_commands_that_reach_their_handlers(seed):
+    def apply(commands, stamp):
+        payload = msgspec.msgpack.encode(commands)
+        sessions.apply(make_entry(1, 1, 1, Kind.COMMANDS, payload, count=1, stamp=stamp, format=FORMAT_HIGHEST))
+
+    random, recorder = Random(seed), Recorder()
+    sessions = SessionMachine(recorder, idle_ms=2, result_bytes_max=35_000, all_result_bytes_max=75_000)
+    for turn in range(200):
+        apply([(random.choice(NAMES), 0, 0, None)], turn << 16)
+        stamp, commands, admitted = turn + 1 << 16, [], []
+        forecast = SessionForecast(sessions, stamp)
+        while forecast.is_certain and len(commands) < 8:
+            name, floor = random.choice([*NAMES, b""]), turn + random.randrange(1, 4)
+            sequence = floor + random.choice([0, 1, 2, 3, 4, 5, WINDOW])
+            if forecast.admit(name, sequence, floor):
+                if random.random() < 0.2:
+                    forecast.withdraw(name, sequence)
+                    continue
+                forecast.add_result(name, RESULT)
+                admitted.append(len(commands))
+            commands.append((name, sequence, floor, len(commands)))
+
+        apply(commands, stamp)
+
+        assert recorder.ran == admitted
