@@ -52,3 +52,7 @@ class DryRunAdapter:
                 self._methods[type(command)](command)
             except CommandFailed:
                 continue
+            except Exception:
+                line = "node=%s: a %s has passed one dry run and failed the next: does `dry_run` undo everything?"
+                log.exception(line, self._engine.replica.node, type(command).__name__)
+                raise

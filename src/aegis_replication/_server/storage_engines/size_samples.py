@@ -15,6 +15,7 @@ def sample_sizes(sizes: Iterable[tuple[str | bytes, int]]) -> Iterator[tuple[str
     yield from islice(pairs, RUN_KEYS)
     random = Random(0)  # a fixed stride could miss a hash tag
     while run := [*islice(pairs, RUN_KEYS)]:
-        totals = [*accumulate([max(int(size), 0) for _, size in run])]
+        weights = [*map(int, [size for _, size in run])]  # commands wait meanwhile, and `map` is faster than a loop
+        totals = [*accumulate([weight if weight > 0 else 0 for weight in weights])]
         if share := totals[-1] // _SAMPLES_PER_RUN:
             yield from ((key, share) for key, _ in random.choices(run, cum_weights=totals, k=_SAMPLES_PER_RUN))
