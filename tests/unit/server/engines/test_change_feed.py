@@ -66,7 +66,9 @@ def test_guide_quotes_the_example():
     blocks = re.findall(r"```python.*?\n(.*?)```", (DOCS / "builders/change-feeds.md").read_text("utf-8"), re.DOTALL)
 
     assert blocks
-    assert [block for block in blocks if block.rstrip() not in source and indent(block, "    ") not in source] == []
+    for block in blocks:
+        as_methods = indent(block.replace("\n\n\n", "\n\n"), "    ")
+        assert block.rstrip() in source or as_methods in source
 
 
 def test_engine_keeps_the_contract(monkeypatch):
