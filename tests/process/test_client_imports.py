@@ -31,9 +31,10 @@ ALLOWED = {
     "_core.consensus": "cluster_settings messages peer_info",
     "_core.coordination.client": "cursors feed recipes validity",
     "_core.protocol": "admin backup_head management status wire",
+    "_core.sharding": "engine_batches",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
-    "queue_layout txn _requests",
+    "queue_layout txn _requests _shard_keys",
     "_keys.instances": "classes encoded messages patches",
     "_classes": "api containers fields journal local_times lost_attributes ordered_sets records shapes signatures "
     "state_containers type_forms",
