@@ -108,9 +108,12 @@ def test_scan_beside_a_whole_split_in_the_backlog_misses_no_key(story: Story, mo
         # The query ends after the batch has taken effect, and before the replica hears of that.
         monkeypatch.setattr(story.tasks, "_draw_seconds", lambda task: 0.02 * (task.purpose is Purpose.COMMAND))
         story.cluster.heal()
+        story.until(lambda: bool(story.late.replica(PARENT).commands.unapplied))
+        story.cluster.isolate(story.late.node)  # a message would give it a turn, in which it notices the split
         story.until_stored(story.late.node, PARENT, KEPT)
     story.cluster.pause(story.late.node)
     story.cluster.run(10)
+    story.cluster.heal()
     story.cluster.resume(story.late.node)
 
     story.finish()
