@@ -1,7 +1,8 @@
 """The turns in which a node's engines split: one at a time, from the copy to the end of the pruning.
 
 Hash shards fill up together, and orders pile up behind an obstacle. Side by side, their copies and their pruning would
-share the disk, and each pause would last as long as all of them.
+share the disk, and each pause would last as long as all of them. Only automatic splits wait for their turn: a requested
+one begins without it (`engine_splitter`), and then keeps the automatic ones waiting like any other.
 
 An order waits only for splits that have begun and for older orders, so there is no cycle. Each of those keeps others
 waiting for a limited time, so one that is stuck for an unknown cause starves none.

@@ -147,6 +147,13 @@ def test_leader_names_the_nodes_that_could_not_apply_a_split(changes, obstacle):
     assert obstacle in Voter(**changes).splitter().obstacle(SplitOrder(ORDER))
 
 
+@pytest.mark.parametrize(("is_requested", "obstacle"), [(False, "shard 3 comes first"), (True, "")])
+def test_only_an_automatic_split_waits_for_its_turn(is_requested, obstacle):
+    (voter := Voter()).guard.turn.obstacle = "shard 3 comes first"
+
+    assert voter.splitter().obstacle(SplitOrder(ORDER, is_pinned=is_requested)) == obstacle
+
+
 @pytest.mark.parametrize(("is_running", "entries"), [(True, 0), (False, 1)])
 def test_pruning_waits_for_a_running_dry_run(is_running, entries):
     (voter := Voter()).commands.dry_runs = SimpleNamespace(is_running=is_running)
