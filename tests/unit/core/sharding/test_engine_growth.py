@@ -62,6 +62,38 @@ def test_shard_is_sized_early_once_enough_bytes_are_logged(size_bytes, logged_by
     assert [leader.sizes_after(each) for each in (logged_bytes, 1, 1)] == [False, True, False]
 
 
+@pytest.mark.parametrize("shards", [1, 24])
+def test_overwritten_shard_pauses_for_25_times_its_own_sizing(shards):
+    leader = SizedLeader(9600, shards=shards)
+    assert leader.sizes_after(1201)
+
+    assert [leader.sizes_after(MIB, ms=ms) for ms in (2499, 1, 2499, 1)] == [False, True, False, True]
+
+
+def test_growing_shard_is_sized_without_a_pause():
+    leader = SizedLeader(8000)
+    leader.size_bytes = 9600
+    assert leader.sizes_after(2001)
+
+    assert leader.sizes_after(1201)
+
+
+def test_overwritten_shard_loses_its_pause_once_it_grows_again():
+    leader = SizedLeader(8000, shards=24)
+    assert leader.sizes_after(2001)
+    leader.size_bytes = 9600
+    assert leader.sizes_after(2001, ms=2500)
+
+    assert leader.sizes_after(1201)
+
+
+def test_bulk_load_into_a_quiet_shard_is_sized_without_a_pause():
+    leader = SizedLeader(9600)
+    assert leader.sizes_after(100, ms=2500)
+
+    assert leader.sizes_after(1201)
+
+
 def test_oversized_shard_is_not_sized_early():
     assert not SizedLeader(20_000).sizes_after(MIB)
 
