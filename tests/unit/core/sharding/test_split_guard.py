@@ -27,6 +27,7 @@ class Voter:
 
     node, group, now_ms, wall_ms, applied = "n1", 2, 0.0, 0, 0
     halted = full = replaying = loading = own_shortage = lack = failure = descriptor_lack = ""
+    engines_max = 2
     stuck = is_copying = reserves_room = sends_frozen = False
     has_checkpoints, free_bytes, next_bytes, entry_format, fixed_nodes = True, STATE_BYTES, 0, FORMAT_ENGINE_SPLITS, ()
 
@@ -55,8 +56,8 @@ class Voter:
     def describe_lack(self, need_bytes):
         return "too small" if need_bytes > self.free_bytes else ""
 
-    def describe_descriptor_lack(self):
-        return self.descriptor_lack
+    def describe_descriptor_lack(self, engines):
+        return "too few descriptors" if engines > self.engines_max else self.descriptor_lack
 
     def try_checkpoint(self, on_done):
         self.attempts.append(on_done)
@@ -185,11 +186,11 @@ def test_leader_names_a_voter_that_has_not_caught_up():
     assert voter.guard.obstacle(ORDER) == "c hasn't caught up with the log"
 
 
-def announce_two_orders(first_state):
+def announce_two_orders(first_state, free_bytes=3 * STATE_BYTES, **changes):
     """Return the guard of the later one of two shards that are ordered to split, after a period."""
     replicas, placements = {}, {}
     for shard, state in (2, first_state), (3, Range(b"", None)):
-        guard = Voter(group=shard, free_bytes=3 * STATE_BYTES).guard
+        guard = Voter(group=shard, free_bytes=free_bytes, **changes).guard
         replicas[shard] = Mock(EngineReplica, guard=guard, state=state, halted="", now_ms=0.0)
         placements[shard] = Placement(Shard(shard, b"", None), VOTERS, split=SplitOrder(ORDER))
     announce_readiness(replicas, {}, Catalog(1, Sharding(shard_count=1), placements=placements), Effects())
@@ -198,6 +199,13 @@ def announce_two_orders(first_state):
 
 def test_two_orders_cannot_claim_the_same_room():
     assert "no room" in announce_two_orders(Range(b"", None)).obstacle(ORDER)
+
+
+@pytest.mark.parametrize("first_state", [Range(b"", None), Range(b"", None, 2, b"m")], ids=["ordered", "begun"])
+def test_two_splits_cannot_claim_the_same_descriptors(first_state):
+    guard = announce_two_orders(first_state, 6 * STATE_BYTES, engines_max=1)
+
+    assert "too few descriptors" in guard.obstacle(ORDER)
 
 
 def test_pruning_shard_keeps_its_turn_but_claims_no_room():
