@@ -175,6 +175,16 @@ def test_pruning_continues_once_its_last_entry_is_applied(applied, entries):
     assert voter.commands.propose_own.call_count == entries
 
 
+def test_quick_pruning_shares_entries_also_while_commands_wait():
+    (voter := Voter(intake=SimpleNamespace(commands=[b"put"]))).commands.propose_own.return_value = 0
+    splitter = voter.splitter(pruned_to=b"position")
+
+    for _ in range(6):
+        splitter.advance(Catalog())
+
+    assert [call.args[-1] for call in voter.commands.propose_own.call_args_list] == [1, 2, 4, 8, 16, 16]
+
+
 def test_leader_names_a_voter_that_has_not_caught_up():
     (cluster := Cluster()).isolate("c")
     cluster.elect("a")
