@@ -37,12 +37,13 @@ class BusyWriter:
 
 @asynccontextmanager
 async def busy_writer(
-    write: Write, *, writes_max: int, callers: int = 4, write_ms: float = 5.0
+    write: Write, *, writes_max: int, callers: int = 4, write_ms: float = 5.0, iteration_ms: float = 0.0
 ) -> AsyncIterator[BusyWriter]:
     """Run `callers` tasks during the block. Each calls `write` again as soon as it has returned.
 
     The event loop is then never idle, so virtual time would stand still. Instead, each write moves the clock by
-    `write_ms`, as if it had taken that much CPU time. The block begins when the load is running.
+    `write_ms`, as if it had taken that much CPU time. With `iteration_ms`, each iteration of the loop takes time too.
+    Commits are then slow enough for a leader to overlap its entries. The block begins when the load is running.
 
     If the block hasn't ended after `writes_max` writes, it is cancelled, and AssertionError is raised. The error of a
     write ends it too. Otherwise the writes in progress are completed, so that `writes` is exact afterwards.
@@ -50,7 +51,9 @@ async def busy_writer(
     writer, numbers, loop = BusyWriter(), count(), asyncio.get_running_loop()
     is_running = True
 
-    async def keep_writing() -> None:
+    async def keep_writing(caller: int) -> None:
+        if iteration_ms:  # callers in step would share one entry, and leave the node idle while they get their replies
+            await asyncio.sleep(2 * caller * iteration_ms / 1000)
         while is_running:
             number = next(numbers)
             assert number < writes_max, f"the job hasn't finished during {writes_max} writes"
@@ -58,10 +61,16 @@ async def busy_writer(
             loop.now += write_ms / 1000
             writer.on_written()
 
+    async def keep_clock_running() -> None:
+        while is_running and iteration_ms:
+            loop.now += iteration_ms / 1000
+            await asyncio.sleep(0)
+
     try:
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(callers):
-                tasks.create_task(keep_writing())
+            tasks.create_task(keep_clock_running())
+            for caller in range(callers):
+                tasks.create_task(keep_writing(caller))
             await writer.until(lambda: writer.writes >= callers)
             yield writer
             is_running = False

@@ -62,6 +62,7 @@ class TrackingCommands:
         if len(leases) >= LEASES_MAX:
             return Failure(INVALID, f"the group has its limit of {LEASES_MAX:,} leases: share leases, or use a ttl")
         leases.put(Lease(command.id, command.ttl_ms, leases.clock_ms + command.ttl_ms, command.owner))
+        state.expiring_total += 1
         return True
 
     def _renew_leases(self, state: TrackedState, command: Renew) -> Steps:

@@ -89,9 +89,11 @@ class TrackedState:
         # Invariant: between commands, the indexes match the items in the store.
         self._by_lease, self._by_expiry = tables.by_lease, tables.by_expiry
         self._none_due_before_ms: float = 0  # at most the earliest `expires_ms`; spares most writes a look at the index
-        # Hints for the replica, which are not replicated: whether the last Tick left only locked keys due, and how many
-        # rows queries have scanned since the replica reset the number.
+        # Hints for the replica, which are not replicated: whether the last Tick left only locked keys due, how many
+        # leases and keys have been given an end so far, and how many rows queries have scanned since the replica reset
+        # the number.
         self.is_expiry_blocked = False
+        self.expiring_total = 0
         self.scanned_rows = 0
 
     def record_changes(self, revision: int, changes: Sequence[Change], removal_cause: int, first: int = 0) -> Steps:
@@ -115,6 +117,7 @@ class TrackedState:
                     index.remove((removed, key))
                 if added:
                     index.add((added, key))
+                    self.expiring_total += not removed
             if 0 < new[1] < self._none_due_before_ms:
                 self._none_due_before_ms = new[1]
 
