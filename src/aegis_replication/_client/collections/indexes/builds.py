@@ -27,6 +27,7 @@ class Build:
         self._registry = Registry(client.dispatcher, index.schema.prefix, index.name.encode())
         self._statuses: list[bytes | None] = []
         self._build_value: bytes | None = None
+        self._is_outrun = False  # whether writers have marked records faster than the last passes could index them
         self.repair = Repair(client, index, step_records)
         self.obstacle: AegisError | None = None  # why the cluster can't register the index
 
@@ -48,13 +49,17 @@ class Build:
             if only_if_built and not self.is_built:
                 return
             self.repair = Repair(self._client, self._index, self._step_records, is_built=self.is_built)
+            self._is_outrun = False
             if not await self._begin():
                 continue
             if self.obstacle is not None and self.is_built:
                 return
             async for progress in self.repair.visit_all(is_registered=False) if self.obstacle else self._catch_up():
                 yield progress
-            if (self.repair.duplicates and not self.is_built) or await self._finish():
+            if self.repair.duplicates and not self.is_built:
+                return
+            # Writers that declare a new index may leave marks until they see it built. Another round then catches up.
+            if await self._finish() and (self.repair.is_built or not self._is_outrun):
                 return
 
     async def _begin(self) -> bool:
@@ -82,13 +87,18 @@ class Build:
         return all(map(state_of, self._statuses))
 
     async def _catch_up(self) -> AsyncIterator[tuple[int, int]]:
-        """Index the marked records."""
+        """Index the marked records. Stop if a pass leaves more of them than it began with: each would be longer."""
         for _ in range(_PASSES_MAX):
-            async for progress in self.repair.visit_marked():
-                yield progress
+            records_max = self._step_records
+            async for done, total in self.repair.visit_marked():
+                records_max = max(records_max, total)
+                yield done, total
             marks = await self._registry.read()
             if not (marks and marks.span) or self.repair.duplicates or self.repair.invalid:
                 return
+            if await LiveReads(self._client).count(start=marks.span[0], end=marks.span[1]) > records_max:
+                break
+        self._is_outrun = True
 
     async def _finish(self) -> bool:
         """Write the status keys, and seal the index if possible. Return False if another client has interfered."""

@@ -146,6 +146,7 @@ class Maintenance:
         """Count the stale entries of `index`, remove them if `repair`, and yield (done, total)."""
         start, end = index.entries, prefix_end(index.entries)
         total, done = await self._reads.count(start=start, end=end), 0
+        end = await self._reads.end_of_keys(start=start, end=end)  # ascending values could outrun the check
         cursor: bytes | None = start
         while cursor is not None:
             page = await self._reads.list(start=cursor, end=end, limit=STEP_ENTRIES)

@@ -47,18 +47,21 @@ class Repair:
     async def visit_all(self, *, is_registered: bool) -> AsyncIterator[tuple[int, int]]:
         """Handle every record. If the index `is_registered`, clear the marked range on the way."""
         start, end = self._records
-        done, total, rest = 0, await self._reads.count(start=start, end=end), self._records
+        done, total, scan = 0, await self._reads.count(start=start, end=end), self._begin_pass()
         while True:
-            count, cursor = await self._scan(rest, await self._registry.read() if is_registered else None)
+            marks = await self._registry.read() if is_registered else None
+            count, cursor = await self._scan(scan.ahead, marks)
             yield (done := done + count), max(done, total)
             if cursor is None:
-                return
-            rest = cursor, end
+                break
+            await scan.advance(cursor, marks)
+        await scan.finish()
 
     async def visit_marked(self) -> AsyncIterator[tuple[int, int]]:
         """Handle the marked records once. Keys that are marked meanwhile come first, so that they don't pile up."""
-        marks, ahead, done, total = None, self._records, 0, 0
+        marks, scan, done, total = None, self._begin_pass(), 0, 0
         while marks := await self._registry.read(newer_than=marks):
+            ahead = scan.ahead
             keys, span = marks.keys, marks.span and intersection(marks.span, ahead)
             if span and not total:
                 total = await self._reads.count(start=ahead[0], end=ahead[1])
@@ -74,12 +77,17 @@ class Repair:
                 if not total:
                     yield first + len(part), len(keys)
             if not span:
-                return
+                break
             count, cursor = await self._scan(span, marks)
             yield (done := done + count), max(done, total)
             if cursor is None:
-                return
-            ahead = cursor, ahead[1]
+                break
+            await scan.advance(cursor, marks)
+        await scan.finish()
+
+    def _begin_pass(self) -> "_Pass":
+        """Return a pass that has all records ahead."""
+        return _Pass(self._reads, self._registry, self._records)
 
     async def _scan(self, span: Span, marks: MarkSet | None) -> tuple[int, bytes | None]:
         """Handle the first page of `span`, and clear it in `marks`. Return its length, and where to continue."""
@@ -128,6 +136,34 @@ class Repair:
         for key, entry in () if self._is_dry else found.missing.items():
             await tx.put(entry, self._index.value_of(key))
         return found
+
+
+class _Pass:
+    """The position of one pass over the records, which ends at the last key that existed after its first page.
+
+    It would otherwise never catch up with a writer of ascending keys. A later record has its entry or a newer mark,
+    like one that is written behind the position.
+    """
+
+    def __init__(self, reads: LiveReads, registry: Registry, records: Span) -> None:
+        self._reads, self._registry, self.ahead = reads, registry, records
+        self._has_end = False
+        self._tail: tuple[MarkSet, Span] | None = None  # a range that was empty after these marks had been read
+
+    async def advance(self, cursor: bytes, marks: MarkSet | None) -> None:
+        """Continue at `cursor`. `marks` were read before this call."""
+        end = self.ahead[1]
+        if not self._has_end:
+            self._has_end, end = True, await self._reads.end_of_keys(start=cursor, end=end)
+            if marks and end is not None and end != self.ahead[1]:
+                self._tail = marks, (end, self.ahead[1])
+        self.ahead = cursor, end
+
+    async def finish(self) -> None:
+        """Clear the marked range after the last key. It stays for another pass if the shards have changed."""
+        if self._tail is not None:
+            marks, span = self._tail
+            await self._registry.clear(marks, (), span, ())
 
 
 def _add_listed(listed: dict[bytes, Any], found: dict[bytes, Any]) -> None:

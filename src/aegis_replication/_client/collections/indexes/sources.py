@@ -81,6 +81,11 @@ class LiveReads:
         """Count the keys of a range."""
         return int(await self.client.dispatcher.read(Count(start, end), LINEARIZABLE, self.timeout))
 
+    async def end_of_keys(self, *, start: bytes, end: bytes | None) -> bytes | None:
+        """Return the lowest end of a range that includes all of its present keys; `end` if it has none."""
+        page = await self.list(start=start, end=end, limit=1, reverse=True)
+        return page.items[0].key + b"\0" if page.items else end
+
     async def list(
         self, *, start: bytes, end: bytes | None, limit: int, cursor: bytes | None = None, reverse: bool = False
     ) -> Page:
