@@ -69,6 +69,9 @@ class Host:
     def start(self):
         """Start the main process at a new address."""
         self.address = self.network.assign_address(self.name)
+        self._start_process()
+
+    def _start_process(self):
         with self.log.open("a") as log:
             self.process = self.spawn(*self.command, stdout=log, stderr=log, start_new_session=True)
 
@@ -92,3 +95,16 @@ class Host:
             with connection.getresponse() as response:
                 return response.status == 200
         return False
+
+
+class Service(Host):
+    """A further main process on `host`, whose address, environment and files it shares."""
+
+    def __init__(self, host, name, command):
+        super().__init__(host.network, host.name, command, host.environment)
+        self.log, self._host = host.log.with_name(f"{host.name}-{name}.log"), host
+
+    def start(self):
+        """Start the process at the host's current address."""
+        self.address = self._host.address
+        self._start_process()

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+import textwrap
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -16,8 +17,8 @@ import yaml
 
 from aegis_replication import sync
 from aegis_replication.transport.certificates import Authority
-from tests.external.deploy.hosts import Host, Network
-from tests.support.waiting import HUNG_SECONDS
+from tests.external.deploy.hosts import Host, Network, Service
+from tests.support.waiting import HUNG_SECONDS, until
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text()
@@ -276,8 +277,19 @@ def make_machine(network, number, authority):
     return machine
 
 
-def wait_ready(machine):
-    machine.wait("ready", lambda: machine.answers_https(7482, "/readyz"))
+def make_backup_job(network, authority):
+    """Return a machine that runs the backup service, and the directory of its backups."""
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read(DEPLOY / "systemd/aegis-backup.service")
+    service = unit["Service"]
+    environment = dict(each.split("=") for each in service["Environment"].split())
+    job = Host(network, "job", shlex.split(service["ExecStart"]), environment)
+    install(client_files(authority), job.root / "etc/aegis", 0o640)
+    return job, job.root / "var/lib" / service["StateDirectory"]
+
+
+def wait_ready(machine, port=7482):
+    machine.wait("ready", lambda: machine.answers_https(port, "/readyz"))
 
 
 def test_systemd_unit_survives_a_reload_and_restarts(network, authority):
@@ -292,11 +304,169 @@ def test_systemd_unit_survives_a_reload_and_restarts(network, authority):
 
 def test_systemd_backup_service_keeps_the_newest_backups(network, authority):
     start([make_machine(network, number, authority) for number in (1, 2, 3)], wait_ready)
-    unit = configparser.ConfigParser(interpolation=None)
-    unit.read(DEPLOY / "systemd/aegis-backup.service")
-    service = unit["Service"]
-    environment = dict(each.split("=") for each in service["Environment"].split())
-    job = Host(network, "job", shlex.split(service["ExecStart"]), environment)
-    install(client_files(authority), job.root / "etc/aegis", 0o640)
 
-    check_rotation(job, job.root / "var/lib" / service["StateDirectory"])
+    check_rotation(*make_backup_job(network, authority))
+
+
+# --- systemd, with several nodes on each host ---
+
+SHARDING_GUIDE = (DEPLOY.parent / "docs/how-to/sharding.md").read_text()
+RECIPE = re.search(r"\n## Use all cores of a host\n(.+?)\n## ", SHARDING_GUIDE, re.DOTALL)[1]
+HTTP_PORTS = {unit: int(port) for unit, port in re.findall(r"\| `(aegis.*?)` .+, (\d+) \|", RECIPE)}
+
+# Writes the rows of its argument, and reads them back.
+STORE = """
+import json, os, sys
+from aegis_replication import Tls, sync
+with sync.connect(os.environ["AEGIS_ENDPOINTS"], tls=Tls(os.environ["AEGIS_TLS_CERT"]), timeout=60) as db:
+    for key, value in json.loads(sys.argv[1]).items():
+        db.put(key, value)
+        assert db.get(key).value.decode() == value
+"""
+
+
+def make_instance(machine, instance):
+    """Return an instance of the template on `machine`, with systemd's specifiers resolved."""
+    text = (DEPLOY / "systemd/aegis@.service").read_text().replace("\\\n", " ")
+    specifiers = {"%i": instance, "%l": machine.name, "%H": machine.name}
+    command = re.sub(r"%.", lambda at: specifiers[at[0]], re.search(r"^ExecStart=(.+)", text, re.MULTILINE)[1])
+    return Service(machine, instance, shlex.split(command))
+
+
+def start_recipe(network, authority):
+    """Follow the guide's steps up to the last start, and return the processes of each host, the founder first."""
+    sharding = textwrap.dedent(re.search(r"```toml\n(.+?)```", RECIPE, re.DOTALL)[1])
+    machines = [make_machine(network, number, authority) for number in (1, 2, 3)]
+    certificates = [Path(authority.issue("node", name).cert) for name in re.search("cert node (.+)", RECIPE)[1].split()]
+    for machine in machines:
+        machine.environment["TEST_HOST_NAME"] = machine.name
+        with (machine.root / "etc/aegis/aegis.toml").open("a") as config:
+            config.write(sharding)
+        files = [DEPLOY / "systemd/join.toml", *certificates[0].parent.glob(f"{machine.name}-*")]
+        install(files, machine.root / "etc/aegis", 0o640)
+    start(machines, wait_ready)
+    hosts = {machine.name: [machine] for machine in machines}
+    for instance in re.findall(r"enable --now aegis@(\d+)", RECIPE):
+        for machine in machines:
+            node = make_instance(machine, instance)
+            start([node], partial(wait_ready, port=HTTP_PORTS[f"aegis@{instance}"]))
+            hosts[machine.name].append(node)
+    return hosts
+
+
+def wait_placed(client, hosts):
+    """Wait until nothing moves, and every shard has three replicas that are on exactly `hosts`. Return the map."""
+
+    def is_placed(shown):
+        host_of = {row["node"]: row["host"] for row in shown["nodes"]}
+        is_spread = all({host_of[node] for node in row["voters"]} == hosts for row in shown["shards"])
+        return is_spread and not (shown["moving"] or shown["planned"] or shown["under_replicated"])
+
+    def look(moves):
+        shown = json.loads(client.run("aegis", "shard", "map", "-o", "json") or "{}")
+        return shown and (is_placed(shown) or shown["moves"] > moves) and shown
+
+    # All moves together may take long on a busy machine, so each one renews the deadline.
+    what = f"the shards are on {sorted(hosts)}: see {client.log}"
+    shown = until(what, partial(look, -1))
+    while not is_placed(shown):
+        shown = until(what, partial(look, shown["moves"]))
+    return shown
+
+
+def status_of(client):
+    """Return the exit code and the messages of `aegis status`."""
+    with client.spawn("aegis", "status", stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+        output, _ = process.communicate(timeout=HUNG_SECONDS)
+    return process.returncode, output
+
+
+def wait_healthy_on_three_hosts(client):
+    """Follow the guide's last step, after which any host may fail, and return the map."""
+    wait_placed(client, {"db1", "db2", "db3"})
+    until("the cluster is healthy", lambda: status_of(client)[0] == 0)
+    for command in re.findall(r"`(aegis node (?:promote|demote) .+?)`", status_of(client)[1]):
+        assert client.run(*command.split()) is not None, client.log.read_text()
+    shown = wait_placed(client, {"db1", "db2", "db3"})
+    assert shown["notes"] == []
+    return shown
+
+
+def restart_host(nodes):
+    """Stop the nodes of a host at the same time, as one `systemctl stop` does, and start them again."""
+    for node in nodes:
+        node.process.terminate()
+    assert [node.process.wait(HUNG_SECONDS) for node in nodes] == [0] * len(nodes)
+    for node in nodes:
+        node.start()
+
+
+def replace_host(nodes, client):
+    """Kill and decommission the nodes of the third host, and let them join again with empty directories."""
+    for node in nodes:
+        node.stop(signal.SIGKILL)
+    for name in "n3", *re.findall(r"db3-\d+", RECIPE):
+        assert client.run("aegis", "node", "decommission", name) is not None, client.log.read_text()
+    shutil.rmtree(nodes[0].root / "var/lib")
+    config, join = nodes[0].root / "etc/aegis/aegis.toml", 'join = ["db1:7480", "db2:7480"]'
+    config.write_text(re.sub(r"(?ms)^peers = .+?^]", join, config.read_text()))
+    for node, http_port in zip(nodes, HTTP_PORTS.values(), strict=True):
+        start([node], partial(wait_ready, port=http_port))
+
+
+def store(client, rows):
+    """Write `rows` to the cluster, and check that they can be read."""
+    assert client.run("python3", "-c", STORE, json.dumps(rows)) is not None, client.log.read_text()
+
+
+def test_template_differs_from_the_unit_only_in_its_node():
+    unit, template = configparser.ConfigParser(interpolation=None), configparser.ConfigParser(interpolation=None)
+    unit.read(DEPLOY / "systemd/aegis.service")
+    template.read(DEPLOY / "systemd/aegis@.service")
+
+    differences = {key for name in unit for key, _ in unit[name].items() ^ template[name].items()}
+
+    assert differences == {"description", "statedirectory", "execstart"}
+    assert f"--data /var/lib/{template['Service']['StateDirectory']} " in template["Service"]["ExecStart"]
+
+
+@pytest.mark.timeout(600)
+def test_nine_nodes_on_three_hosts_survive_the_loss_restart_and_replacement_of_a_host(network, authority, tmp_path):
+    hosts = start_recipe(network, authority)
+    job, backups = make_backup_job(network, authority)
+    job.address = network.assign_address(job.name)
+    backups.mkdir()
+    before, after = ({f"{prefix}/{number}": f"value {number}" for number in range(500)} for prefix in ("old", "new"))
+    store(job, before)
+    placed = wait_healthy_on_three_hosts(job)
+    assert [bool(row["replicas"]) for row in placed["nodes"]] == [True] * 9
+
+    for node in hosts["db1"]:
+        node.stop(signal.SIGKILL)
+    store(job, after)
+    # The default of five minutes is too long for a test.
+    assert job.run("aegis", "shard", "policy", "--replace-after", "10s") is not None
+    repaired = wait_placed(job, {"db2", "db3"})
+    assert job.run("aegis", "shard", "policy", "--replace-after", "5m") is not None
+    assert job.run(*job.command) is not None, job.log.read_text()
+
+    keys_before = {row["id"]: row["keys"] for row in placed["shards"]}
+    assert len(keys_before) == 2 * 9
+    assert all(row["keys"] > keys_before[row["id"]] for row in repaired["shards"])  # every shard took writes
+    code, messages = status_of(job)
+    assert code == 7
+    assert re.search(r"^aegis: .+", RECIPE, re.MULTILINE)[0] in messages
+    [backup] = backups.glob("*.backup")
+    sync.restore(backup, tmp_path / "restored", cluster="restored", node_id="r1")
+    with sync.open(tmp_path / "restored", cluster="restored", node_id="r1") as db:
+        assert {item.key.decode(): item.value.decode() for item in db.scan()} == before | after
+
+    for node in hosts["db1"]:
+        node.start()
+    wait_healthy_on_three_hosts(job)
+
+    with writing(job, job.environment["AEGIS_ENDPOINTS"], job.environment["AEGIS_TLS_CERT"]):
+        restart_host(hosts["db2"])
+        wait_healthy_on_three_hosts(job)
+        replace_host(hosts["db3"], job)
+        wait_healthy_on_three_hosts(job)

@@ -16,7 +16,8 @@ DEPLOY = ROOT / "deploy"
 
 
 def test_systemd_accepts_the_units(tmp_path):
-    units = [tmp_path / name for name in ("aegis.service", "aegis-backup.service", "aegis-backup.timer")]
+    names = "aegis.service", "aegis@.service", "aegis-backup.service", "aegis-backup.timer"
+    units = [tmp_path / name for name in names]
     for unit in units:
         unit.write_text((DEPLOY / "systemd" / unit.name).read_text().replace("/opt/aegis", sys.prefix))
 

@@ -20,3 +20,5 @@ def getaddrinfo(host, *arguments, **options):
 
 
 socket.getaddrinfo = getaddrinfo
+if "TEST_HOST_NAME" in os.environ:
+    socket.gethostname = lambda: os.environ["TEST_HOST_NAME"]
