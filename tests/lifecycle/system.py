@@ -17,14 +17,11 @@ from typing import Any
 
 from aegis_replication._base.system import files, tcp
 from aegis_replication._base.thread_pool import ThreadPool
-from aegis_replication._core.replica.effects import MachineTask
-from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._server import assembly
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import node
 from aegis_replication._server.node.blocking_methods import BlockingMethods
 from aegis_replication._server.offline import cutting, recovering, restoring
-from aegis_replication._server.runtime.machine_threads import MachineThreads
 from aegis_replication.cli import node as cli
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
 from aegis_replication.storage.directory import DirectoryStorage
@@ -32,6 +29,7 @@ from aegis_replication.storage.files import RealFiles
 from tests.lifecycle.network import Network
 from tests.lifecycle.processes import CURRENT
 from tests.support.disk_extra import HAS_ROCKSDICT, import_or_skip
+from tests.support.inline_tasks import InlineTasks
 
 rocks = HAS_ROCKSDICT and import_or_skip("rocks")
 
@@ -76,7 +74,7 @@ def _replace_threads(loop: asyncio.AbstractEventLoop, work_seconds: float) -> No
     ThreadPool._provide_thread = lambda pool: False
     threading.Thread.start, threading.Thread.join = threading.Thread.run, lambda thread, timeout=None: None
     BlockingMethods.start = FilePacer.start = lambda watcher: None  # these two threads never end
-    node.MachineThreads = _MachineTasks
+    node.MachineThreads = InlineTasks
     if rocks:  # RocksDB's own threads stay. They only compact its files
         rocks._call_with_low_priority = lambda call, caller: call()
     for name, module in [*sys.modules.items()]:
@@ -105,39 +103,3 @@ def _replace_disks() -> None:
     RealFiles.space = lambda self, path: (VOLUME_BYTES, VOLUME_BYTES)
     for function in DirectoryStorage.open, restoring.restore, recovering.recover_as_sole_voter, cutting.cut_log:
         function.__kwdefaults__["segment_bytes"] = SEGMENT_BYTES
-
-
-class _MachineTasks(MachineThreads):
-    """Runs the tasks of storage engines on the event loop, in order, each a millisecond after it was begun."""
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._machines: dict[int, Any] = {}
-
-    def begin(self, task: MachineTask) -> None:
-        if not task.threaded.is_stopping:
-            self._machines[task.group] = task.threaded
-            taken_at = time.monotonic()  # differs at each call, which keeps the order
-            self._loop.call_at(taken_at + 0.001, self._run_task, task, 1000 * taken_at)
-
-    def _run_task(self, task: MachineTask, taken_ms: float) -> None:
-        if task.threaded.is_stopping:
-            return
-        if task.items:
-            value, error = [(item, *_outcome_of(task.run, item)) for item in task.items], None
-        else:
-            value, error = _outcome_of(task.run)
-        self._answer([MachineTaskDone(task.group, task, taken_ms, value, error=error)])
-
-    async def close(self, group: int | None = None) -> None:
-        for each in [each for each in self._machines if group in (None, each)]:
-            machine = self._machines.pop(each)
-            machine.is_stopping = True
-            machine.close()
-
-
-def _outcome_of(call: Callable[..., Any], *arguments: Any) -> tuple[Any, Exception | None]:
-    try:
-        return call(*arguments), None
-    except Exception as error:
-        return None, error

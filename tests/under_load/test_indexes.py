@@ -55,7 +55,7 @@ def test_build_with_its_default_steps_ends_beside_batches_of_ascending_keys():
             def write(number):
                 return append_without_index(db, range(1000 + 30 * number, 1030 + 30 * number))
 
-            async with busy_writer(write, writes_max=600, write_ms=0, iteration_ms=1) as writer:
+            async with busy_writer(write, writes_max=600, write_ms=0, iteration_ms=1):
                 await events.build_indexes()
 
             assert await events.find_one(number=999)
@@ -73,7 +73,7 @@ def test_build_ends_although_bypassing_writers_outrun_it():
             def write(number):
                 return append_without_index(db, [10 + number])
 
-            async with busy_writer(write, writes_max=4000, write_ms=0, iteration_ms=1) as writer:
+            async with busy_writer(write, writes_max=4000, write_ms=0, iteration_ms=1):
                 await events.build_indexes()
 
     run(main())
@@ -87,7 +87,7 @@ def test_build_leaves_no_marks_beside_writers_of_ascending_keys(shards):
             events = events_of(db := cluster.client())
             await append_without_index(db, range(10))
 
-            async with busy_writer(ascending_events(events, 10), writes_max=3000, write_ms=0, iteration_ms=1) as writer:
+            async with busy_writer(ascending_events(events, 10), writes_max=3000, write_ms=0, iteration_ms=1):
                 await events.build_indexes()
                 assert (await marks_of(db)).is_empty
 
@@ -103,9 +103,7 @@ def test_check_ends_beside_writers_of_ascending_keys_and_values():
             events = events_of(cluster.client())
             await events.build_indexes()
 
-            async with busy_writer(
-                ascending_events(events, 0), writes_max=2000, callers=6, write_ms=0, iteration_ms=1
-            ) as writer:
+            async with busy_writer(ascending_events(events, 0), writes_max=2000, callers=6, write_ms=0, iteration_ms=1):
                 assert await events.check_indexes()
 
     run(main())
