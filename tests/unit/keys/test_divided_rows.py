@@ -95,6 +95,19 @@ def test_step_reads_few_new_rows_but_all_that_were_written_since_the_last_one():
     assert {store.divided.kept.get(key) for key in read[:200]} == {(b"new", 2)}
 
 
+@pytest.mark.parametrize("split", SPLITS)
+def test_write_to_a_divided_row_does_not_read_its_neighbours_again(split, monkeypatch):
+    store = filled_store()
+    store.divide(split.cut())
+    while store.divided.advance():
+        pass
+    store.put_all((b"%04d+" % number, (b"new", 2)) for number in range(0, 1000, 10))
+    monkeypatch.setattr(MemoryStore, "items", None)
+
+    assert not store.divided.advance()
+    assert len(store.divided.kept) + len(store.divided.moved) == 1100
+
+
 def test_division_completes_although_keys_are_appended_faster_than_they_are_read():
     store = MemoryStore()
     store.put_all((b"%04d" % number, (bytes(100_000), 1)) for number in range(10))
