@@ -419,3 +419,28 @@ def test_a_bulk_load_is_visible_where_keys_were_deleted_during_a_split():
     store.put_all([(KEYS[1], (b"again", 2))])
 
     assert list(store.keys()) == [KEYS[1]]
+
+
+def test_range_that_takes_all_new_keys_keeps_only_the_layers_with_its_rows():
+    lab = Lab()
+    store = lab.store()
+    for number in range(1, 10):
+        store.put_all((b"%d%d" % (number, each), (b"v", 1)) for each in range(10))
+        store = lab.store(1 + number, finish(store.detach(b"%d5" % (number - 1), 100, is_hashed=False)))
+
+    assert len(store._layers.tables) == 2
+    assert list(store.keys()) == [b"%d" % each for each in range(85, 100)]
+
+
+def test_copy_and_sweep_after_a_split_end_although_each_step_is_followed_by_many_new_keys():
+    store = filled(Lab().store())
+    finish(store.detach(b"\xfe", 100, is_hashed=False))
+    store.delete(KEYS[0])
+    store.put(KEYS[1], (b"new", 2))
+
+    for step in range(200):
+        store.put_all((b"\xfd%03d%d" % (step, each), (b"v", 1)) for each in range(5))
+        store.absorb_layers()
+
+    assert not store.has_layers
+    assert [store.get(key) for key in KEYS[:3]] == [None, (b"new", 2), (b"old", 1)]

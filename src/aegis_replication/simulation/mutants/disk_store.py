@@ -83,3 +83,11 @@ def split_totals_miss_writes(change: Any, store: DiskStore, key: bytes, before: 
     # Write a row without telling the running count.
     with replaced(store, "_tally", None):
         change(store, key, before, after)
+
+
+@bugs.around(DiskStore, "_copy_from_layers", scenario="disk-store-shards")
+def copy_overwrites_newer_rows(copy: Any, store: DiskStore) -> None:
+    """The copy after a split replaces the rows that were written since."""
+    # Copy as if the store's table had none of the keys.
+    with replaced(store._engine, "get_all", lambda keys: [None] * len(keys)):
+        copy(store)

@@ -34,6 +34,7 @@ class TableSpace:
         self.releasable_bytes: Counter[int] = Counter()
         # The size of the rows that the stores have read. They share it, because a query may read a store's siblings.
         self.scanned_bytes = 0
+        self.splits = 0  # how often a store has split
         self._may_have_garbage = True
 
     def new_table(self, group: GroupId) -> int:

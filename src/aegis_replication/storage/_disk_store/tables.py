@@ -133,6 +133,16 @@ def scan(
     return sources[0] if len(sources) == 1 else _first_row_per_key(merge(*sources, key=itemgetter(0), reverse=reverse))
 
 
+def layers_from(engine: RowDatabase, layers: Layers, at: bytes) -> Layers:
+    """Return the part of range `layers` from the key `at` on, without the older tables that have no row there.
+
+    Otherwise a shard that takes all new keys would gain a layer with each split, and each write would search them all.
+    """
+    low, newest, older = max(layers.low, at), layers.tables[:1], layers.tables[1:]
+    used = [table for table in older if any(_scan_table(engine, table, low, layers.high, False, False))]
+    return msgspec.structs.replace(layers, tables=(*newest, *used), low=low)
+
+
 def present_rows(rows: Iterable[EncodedRow]) -> Iterator[EncodedRow]:
     """Iterate over the rows that aren't ABSENT."""
     return filter(itemgetter(1), rows)
