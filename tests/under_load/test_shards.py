@@ -10,7 +10,7 @@ from tests.support.virtual_time import run
 ONE_RANGE = aegis.Sharding("range", 1, replication_factor=1, auto_rebalance=False)
 
 
-@pytest.mark.parametrize(("prefix", "batch_keys"), [(b"a", 200), (b"z", 200)], ids=["receiver", "donor"])
+@pytest.mark.parametrize(("prefix", "batch_keys"), [(b"a", 200), (b"z", 2500)], ids=["receiver", "donor"])
 def test_shards_merge_while_one_takes_ascending_keys(prefix, batch_keys, store):
     async def main():
         async with aegis.LocalCluster(1, shards=ONE_RANGE, **store) as cluster:

@@ -13,7 +13,7 @@ Reading order:
    `catalog_voters` spreads the catalog's own voters over hosts and zones.
 5. `reconciliation`: a move, as a series of membership changes. `move_targets` keeps it away from outdated nodes.
 6. `splits`, `splitter`, `sizing`, `preparation`, `shard_machine`: a split, from the order to the first snapshot.
-   `key_splitter` adds the steps for keys.
+   `key_splitter` adds the steps for keys, and the backpressure that keeps a load from outrunning them.
 7. `engine_shard`, `engine_splitter`, `engine_replica`, `engine_requests`: the split of a storage engine.
    `split_guard`, `split_readiness` and `split_turns` decide when it may begin.
 8. `merges`, `merger`, `merge_machine`: a merge, from the order to the takeover.

@@ -5,6 +5,7 @@ It changes no result and no stored byte. A replica that isn't prepared does the 
 
 from collections.abc import Iterator
 from math import inf
+from typing import Final
 
 from aegis_replication._core.replica.effects import Effects, FreeMemory
 from aegis_replication._core.replica.replica import Replica
@@ -13,6 +14,8 @@ from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.reports import PrepareSplit
+
+_WAITING_GROWTH_MAX: Final = 1.05  # the factor by which a shard may grow while its leader waits for the followers
 
 
 class SplitPreparation:
@@ -23,7 +26,7 @@ class SplitPreparation:
         self._store = state.store if type(state.store) is MemoryStore else None
         self.request: PrepareSplit | None = None
         self._is_announced = True
-        self._began_ms = self._ready_ms = inf
+        self._began_ms = self._ready_ms = self._ready_bytes = inf
         self._cleanup: Iterator[None] | None = None  # frees the undivided store
 
     def begin(self, request: PrepareSplit) -> bool:
@@ -35,13 +38,15 @@ class SplitPreparation:
             return False
         store.divide(Split(request.strategy, request.at).cut())
         self.request, self._cleanup = request, store.free_when_replaced()
-        self._began_ms, self._ready_ms, self._is_announced = replica.now_ms, inf, False
+        self._began_ms, self._ready_ms, self._ready_bytes, self._is_announced = replica.now_ms, inf, inf, False
         return True
 
     @property
     def is_ready(self) -> bool:
         """Whether a leader may propose the split."""
-        return self.request is None or self._replica.now_ms >= self._ready_ms
+        if self.request is None or self._store is None:
+            return True
+        return self._replica.now_ms >= self._ready_ms or self._store.size_bytes > self._ready_bytes
 
     def advance(self, catalog: Catalog, effects: Effects) -> bool:
         """Take the next step, and return whether another one is ready."""
@@ -62,4 +67,5 @@ class SplitPreparation:
         has_more = store.divided.advance()
         if store.divided.is_complete and self._ready_ms == inf:
             self._ready_ms = replica.now_ms + (replica.now_ms - self._began_ms) / 2  # followers may be slower
+            self._ready_bytes = _WAITING_GROWTH_MAX * store.size_bytes
         return has_more

@@ -77,8 +77,8 @@ def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("store", "expected"), [("memory", {4}), ("disk", set())])
-def test_shards_are_measured_after_the_last_split_and_only_in_memory(tmp_path, monkeypatch, store, expected):
+@pytest.mark.parametrize("store", ["memory", "disk"])
+def test_shards_below_the_limit_report_their_size_without_a_sizing(tmp_path, monkeypatch, store):
     delay_first_snapshots(monkeypatch, {"n1"})
     measure, shard_counts = ShardState.measure_key_runs, set()
 
@@ -94,7 +94,7 @@ def test_shards_are_measured_after_the_last_split_and_only_in_memory(tmp_path, m
             return sum(node.replica(shard.id).report().data_bytes for shard in node.engine.catalog.shards)
 
     assert run(main()) == sum(len(key + value) for key, value in KEYS.items())
-    assert shard_counts == expected
+    assert shard_counts == set()
 
 
 @pytest.mark.long
