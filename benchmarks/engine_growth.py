@@ -1,15 +1,17 @@
 """Measure how long calls wait while a database grows with `shards="auto"` and the default settings.
 
-One caller loads batches into three local nodes. Beside it, others write a row, read one, and ask all shards; only the
-last has more than the default timeout. Then all nodes are killed and restarted, a fourth joins, and a backup is taken.
-It needs free space of seven times the data.
+Callers load batches into three local nodes. Beside them, others write a row, read one, and ask all shards; only the
+last has more than the default timeout. Then all nodes are killed and restarted, a fourth joins, and a backup is taken
+and restored. It needs free space of eight times the data.
 
-    python benchmarks/engine_growth.py [--mib 1024] [--row-bytes 100] [--keys] [--plot FILE.svg]
+    python benchmarks/engine_growth.py [--mib 1024] [--row-bytes 100] [--keys [disk|memory]] [--plot FILE.svg]
+                                       [--strategy hash|range] [--random-keys] [--callers 1] [--load-only]
 """
 
 import argparse
 import asyncio
 import re
+import subprocess
 import sys
 import tempfile
 import time
@@ -26,11 +28,14 @@ from helpers.usage import peak_resident_bytes
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.shard import ShardMap
 from aegis_replication.state_machine.commands import Put
 
 MIB, GIB = 1 << 20, 1 << 30
 BATCH_BYTES, KEY_BYTES = 1_000_000, 10
 PATIENT_SECONDS = 1800.0
+SAMPLES_PER_BATCH = 100  # of the keys, from which the sizes of shards are estimated
+SCATTER = 6_180_339_887  # coprime to 10, so that multiplying by it permutes the keys
 
 
 class Engine:
@@ -82,8 +87,10 @@ class Keys(Engine):
 class Growth:
     """One load, and the record of its calls."""
 
-    def __init__(self, store: Engine) -> None:
-        self.store, self.began, self.rows, self.is_over = store, time.monotonic(), 0, False
+    def __init__(self, store: Engine, asked: argparse.Namespace) -> None:
+        self.store, self.asked, self.began, self.rows, self.is_over = store, asked, time.monotonic(), 0, False
+        self.samples: list[tuple[str, int]] = []  # acknowledged keys, each with the bytes that it stands for
+        self.maps: list[tuple[ShardMap, int]] = []  # each map, and the number of samples when it was seen last
         self.calls: dict[str, list[tuple[float, float]]] = {"batch": [], "write": [], "query": [], "all shards": []}
         self.failures: Counter[str] = Counter()
         self.doublings: dict[str, float] = {}  # when the number of shards reached each power of two
@@ -93,9 +100,9 @@ class Growth:
         """The time since the load began."""
         return time.monotonic() - self.began
 
-    async def run(self, nodes: LocalProcesses, size_bytes: int, row_bytes: int) -> None:
+    async def run(self, nodes: LocalProcesses) -> None:
         """Load the data beside the probes, and wait for the last splits."""
-        store, numbers = self.store, count()
+        store, numbers, size_bytes, row_bytes = self.store, count(), self.asked.mib * MIB, self.asked.row_bytes
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._probe("write", lambda: store.load({f"probe{next(numbers)}": b""}), rows=1))
             tasks.create_task(self._probe("query", lambda: store.get(f"{next(numbers):0{KEY_BYTES}}")))
@@ -103,18 +110,41 @@ class Growth:
             tasks.create_task(self._show_progress(row_bytes))
             for start in range(0, size_bytes, GIB):
                 began, end = self.seconds, min(start + GIB, size_bytes)
-                await self._load(range(start // row_bytes, end // row_bytes), row_bytes)
+                batches = self._batches(range(start // row_bytes, end // row_bytes))
+                await asyncio.gather(*[self._load(batches) for _ in range(self.asked.callers)])
                 report(f"GiB {start // GIB + 1}, MiB/s", f"{(end - start) / MIB / (self.seconds - began):.1f}")
             await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
             await store.ask_all()
             self.is_over = True
 
-    async def _load(self, numbers: range, row_bytes: int) -> None:
-        """Store the rows with these numbers, and with random values."""
-        random, step = Random(numbers.start), BATCH_BYTES // row_bytes
+    def _batches(self, numbers: range) -> Iterator[dict[str, bytes]]:
+        """Yield the rows with these numbers, and with random values."""
+        random, step = Random(numbers.start), BATCH_BYTES // self.asked.row_bytes
+        factor, value_bytes = SCATTER if self.asked.random_keys else 1, self.asked.row_bytes - KEY_BYTES
         for first in range(0, len(numbers), step):
-            rows = {f"{n:0{KEY_BYTES}}": random.randbytes(row_bytes - KEY_BYTES) for n in numbers[first : first + step]}
+            keys = [f"{n * factor % 10**KEY_BYTES:0{KEY_BYTES}}" for n in numbers[first : first + step]]
+            yield {key: random.randbytes(value_bytes) for key in keys}
+
+    async def _load(self, batches: Iterator[dict[str, bytes]]) -> None:
+        """Store batches one after another, and note which shards held them."""
+        for rows in batches:
             await self._time("batch", self.store.load(rows), len(rows))
+            keys = list(rows)[:: len(rows) // SAMPLES_PER_BATCH or 1]
+            self.samples += [(key, len(rows) * self.asked.row_bytes // len(keys)) for key in keys]
+            shards = await self.store.db.shard_map(timeout=PATIENT_SECONDS)
+            if self.maps and len(self.maps[-1][0]) == len(shards):
+                self.maps.pop()
+            self.maps.append((shards, len(self.samples)))
+
+    def largest_shard(self) -> float:
+        """Return the highest ratio of a shard's size to its limit, estimated from the samples."""
+        ratios = []
+        for shards, seen in self.maps:
+            sizes: Counter[int] = Counter()
+            for key, size_bytes in self.samples[:seen]:
+                sizes[shards.shard_for_key(key).id] += size_bytes
+            ratios.append(max(sizes.values()) / aegis.Sharding(auto=True).split_bytes_with(len(shards)))
+        return max(ratios)
 
     async def _probe(self, kind: str, call: Callable[[], Awaitable[None]], rows: int = 0) -> None:
         """Repeat a call until the load is over."""
@@ -171,11 +201,12 @@ def count_new_leaders(nodes: LocalProcesses) -> tuple[int, int]:
 
 async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> int:
     """Load the data, report on that, and return the number of acknowledged rows."""
-    growth = Growth(store)
+    growth = Growth(store, asked)
     with timed("Growth"):
-        await growth.run(nodes, asked.mib * MIB, asked.row_bytes)
+        await growth.run(nodes)
     handovers, elections = count_new_leaders(nodes)
     report("Shards", len(await store.db.shard_map()))
+    report("Largest shard, in times its limit", f"{growth.largest_shard():.2f}")
     for kind, calls in growth.calls.items():
         report(f"Longest call: {kind}, s", f"{max(seconds for _, seconds in calls):.1f}")
     report("Failed calls", f"{growth.failures.total()} of {sum(map(len, growth.calls.values())):,}")
@@ -183,9 +214,8 @@ async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) 
     report("Elections, besides each new shard's first", elections)
     report("Peak memory of a node, MiB", max(peak_resident_bytes(node.pid) for node in nodes.nodes.values()) // MIB)
     if asked.plot:
-        title = (
-            f"{'The disk store' if asked.keys else 'SQLite'}: {asked.mib:,} MiB in rows of {asked.row_bytes:,} bytes"
-        )
+        name = f"The {asked.keys} store" if asked.keys else "SQLite"
+        title = f"{name}: {asked.mib:,} MiB in rows of {asked.row_bytes:,} bytes"
         asked.plot.write_text(latency_chart.draw(title, growth.calls, growth.doublings))
     return growth.rows
 
@@ -204,13 +234,40 @@ async def operate(nodes: LocalProcesses, store: Engine) -> None:
     report("Peak memory since the restart, MiB", max(peak_resident_bytes(n.pid) for n in nodes.nodes.values()) // MIB)
 
 
+async def restore(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
+    """Time the restore of the backup on one new node, up to its first answer, and count its rows."""
+    options = [*node_options(asked), "--cluster", "restored"]
+    with LocalProcesses(nodes.directory / "restored", count=1, options=options) as restored:
+        node = restored.nodes["n1"]
+        node.peers = {}
+        command = [sys.executable, "-m", "aegis_replication.cli.main", "restore", str(nodes.directory / "backup")]
+        command += ["--data", str(node.directory), "--name", "n1", "--cluster", "restored"]
+        async with aegis.connect(restored.url) as db:
+            store = (Keys if asked.keys else Engine)(db)
+            with timed("Restore and first start"):
+                await asyncio.to_thread(subprocess.run, command, check=True, stdout=subprocess.DEVNULL)
+                restored.start()
+                await store.ask_all()
+            report("Rows restored", f"{await store.count():,}")
+
+
 async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
     """Run the benchmark on started nodes."""
     async with aegis.connect(nodes.url) as db:
         store = (Keys if asked.keys else Engine)(db)
         acknowledged = await grow(nodes, store, asked)
-        await operate(nodes, store)
+        if not asked.load_only:
+            await operate(nodes, store)
         report("Rows stored; acknowledged", f"{await store.count():,}; {acknowledged:,}")
+    if not asked.load_only:
+        nodes.stop()
+        await restore(nodes, asked)
+
+
+def node_options(asked: argparse.Namespace) -> list[str]:
+    """Return the flags of each node."""
+    options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:Rows"]
+    return [*options, "--log-level", "debug"]  # at which shards log their handovers
 
 
 def main() -> None:
@@ -218,15 +275,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mib", type=int, default=1024, help="the size of all keys and values (1024)")
     parser.add_argument("--row-bytes", type=int, default=100, help="the size of a key with its value (100)")
-    parser.add_argument("--keys", action="store_true", help="use built-in keys on the disk store instead of SQLite")
+    parser.add_argument("--keys", nargs="?", const="disk", choices=("disk", "memory"), help="keys instead of SQLite")
+    parser.add_argument("--strategy", choices=("hash", "range"), default="hash", help="of the shards (hash)")
+    parser.add_argument("--random-keys", action="store_true", help="load the keys in scattered order, not ascending")
+    parser.add_argument("--callers", type=int, default=1, help="how many load at the same time (1)")
+    parser.add_argument("--load-only", action="store_true", help="skip the restart and all that follows it")
     parser.add_argument("--plot", type=Path, help="draw the latency over time into this SVG file")
     asked = parser.parse_args()
-    options = ["--store", "disk"] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:Rows"]
-    options += ["--log-level", "debug"]  # at which shards log their handovers
+    sharding = aegis.Sharding(auto=True, strategy=asked.strategy)
     print("| Measure | Result |\n| --- | ---: |")
     with (
         tempfile.TemporaryDirectory(prefix="engine-growth-") as directory,
-        LocalProcesses(Path(directory), sharding=aegis.Sharding(auto=True), options=options) as nodes,
+        LocalProcesses(Path(directory), sharding=sharding, options=node_options(asked)) as nodes,
     ):
         nodes.start_and_wait()
         asyncio.run(measure(nodes, asked))
