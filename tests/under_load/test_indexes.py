@@ -1,5 +1,6 @@
 """An index is built, checked and cleaned beside writers that never pause."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import pytest
@@ -130,6 +131,34 @@ def test_build_indexes_a_range_that_is_marked_after_it_has_fixed_its_end(monkeyp
             assert not late
             assert (await marks_of(db)).is_empty
             assert await events.check_indexes()
+
+    run(main())
+
+
+@pytest.mark.usefixtures("_short_steps")
+@pytest.mark.parametrize("is_unique", [False, True])
+def test_build_covers_an_import_that_is_larger_than_the_collection(is_unique, monkeypatch):
+    end_of_keys, late = LiveReads.end_of_keys, [range(40, 120), range(15, 40)][not is_unique :]
+
+    async def main():
+        async def fix_end_and_import(reads, **span):
+            end = await end_of_keys(reads, **span)
+            if late:
+                await append_without_index(db, late.pop())
+                if not late:
+                    await db.collection("events/", Event).put("duplicate", Event(7))
+                    await append_without_index(db, range(200, 220))
+            return end
+
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await append_without_index(db := cluster.client(), range(15))
+            events = db.collection("events/", Event, indexes=[aegis.Index("number", unique=is_unique)])
+            monkeypatch.setattr(LiveReads, "end_of_keys", fix_end_and_import)
+
+            with pytest.raises(aegis.UniqueViolation) if is_unique else nullcontext():
+                await events.build_indexes()
+
+            assert is_unique or (await marks_of(db)).is_empty
 
     run(main())
 

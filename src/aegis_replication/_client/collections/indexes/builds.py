@@ -5,7 +5,7 @@ from secrets import token_bytes
 from typing import Final
 
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.collections.indexes.repairs import Repair
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication.errors import AegisError, InvalidCommand, Unavailable
@@ -87,7 +87,11 @@ class Build:
         return all(map(state_of, self._statuses))
 
     async def _catch_up(self) -> AsyncIterator[tuple[int, int]]:
-        """Index the marked records. Stop if a pass leaves more of them than it began with: each would be longer."""
+        """Index the marked records. Stop early if writers outrun the passes, since each would be longer.
+
+        A new unique index takes all passes, because publishing it must not hide a duplicate.
+        """
+        may_stop = self.is_built or not self._index.declared.unique
         for _ in range(_PASSES_MAX):
             records_max = self._step_records
             async for done, total in self.repair.visit_marked():
@@ -96,9 +100,16 @@ class Build:
             marks = await self._registry.read()
             if not (marks and marks.span) or self.repair.duplicates or self.repair.invalid:
                 return
-            if await LiveReads(self._client).count(start=marks.span[0], end=marks.span[1]) > records_max:
+            has_grown = await LiveReads(self._client).count(start=marks.span[0], end=marks.span[1]) > records_max
+            if may_stop and has_grown and await self._is_being_marked(marks):
                 break
         self._is_outrun = True
+
+    async def _is_being_marked(self, marks: MarkSet) -> bool:
+        """Return whether a write has added a mark since `marks` were read."""
+        later = await self._registry.read(newer_than=marks)
+        known = {shard: each.sequence for shard, each in marks.by_shard.items()}
+        return later is not None and any(each.sequence != known.get(shard) for shard, each in later.by_shard.items())
 
     async def _finish(self) -> bool:
         """Write the status keys, and seal the index if possible. Return False if another client has interfered."""
