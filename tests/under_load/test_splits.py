@@ -1,5 +1,6 @@
 """Shards of keys are sized, split and copied beside a writer that never pauses."""
 
+import asyncio
 from collections import defaultdict
 
 import pytest
@@ -74,7 +75,53 @@ def test_small_rows_do_not_outrun_a_split(store, strategy):
 def test_small_rows_outrun_a_split_if_writes_do_not_wait_for_it(monkeypatch):
     monkeypatch.setattr(KeySplitter, "pay_step", lambda splitter, catalog: False)
 
-    assert run(largest_shard({"seed": 1}, "hash", limit=16 * MIB, rows=2500, row_bytes=100, shards=2)) > 2
+    assert run(largest_shard({"seed": 1}, "hash", limit=8 * MIB, rows=2500, row_bytes=100, shards=2)) > 2.5
+
+
+def test_write_waits_for_a_split_only_once_and_for_a_limited_time(monkeypatch):
+    monkeypatch.setattr(Sizing, "advance", lambda sizing: None)  # as if the shard had endless tiny rows
+
+    async def main():
+        sharding, now = (
+            aegis.Sharding("hash", 1, replication_factor=1, split_bytes=MIB),
+            asyncio.get_running_loop().time,
+        )
+        async with aegis.LocalCluster(1, shards=sharding, seed=1) as cluster:
+            write, waits = loader(db := cluster.client(), 1, MIB), []
+            async with busy_writer(write, writes_max=200, callers=16, write_ms=0, iteration_ms=20):
+                for _ in range(4):
+                    began = now()
+                    await db.put("small", "")
+                    waits.append(now() - began)
+        return max(waits)
+
+    assert 0.5 < run(main()) < 1.5
+
+
+class Counter(aegis.StateMachine):
+    count: int = 0
+
+    @aegis.command
+    def add(self) -> None:
+        self.count += 1
+
+
+def test_overwrites_below_the_limit_do_not_wait_for_the_sizing_of_instances(monkeypatch):
+    pay_step, waits = KeySplitter.pay_step, []
+    monkeypatch.setattr(KeySplitter, "pay_step", lambda *arguments: waits.append(pay_step(*arguments)))
+
+    async def main():
+        sharding = aegis.Sharding("hash", 1, replication_factor=1, split_bytes=MIB)
+        async with aegis.LocalCluster(1, shards=sharding, machines=[Counter], seed=1) as cluster:
+            await (db := cluster.client()).machine(Counter).add()
+            for number in range(3):
+                await loader(db, 5000, 12)(number)
+            for _ in range(6):
+                await db.put("document", bytes(MIB // 2))
+
+    run(main())
+
+    assert set(waits) == {False}
 
 
 def test_overwrites_below_the_limit_cause_no_sizing(store, monkeypatch):
@@ -93,6 +140,7 @@ def test_overwrites_below_the_limit_cause_no_sizing(store, monkeypatch):
     assert steps == []
 
 
+@pytest.mark.long
 def test_shard_that_cannot_be_divided_throttles_writes_for_one_sizing_only(store, monkeypatch):
     pay_step, throttled = KeySplitter.pay_step, set()
 
@@ -104,11 +152,11 @@ def test_shard_that_cannot_be_divided_throttles_writes_for_one_sizing_only(store
     monkeypatch.setattr(KeySplitter, "pay_step", note_and_pay)
 
     async def main():
-        sharding = aegis.Sharding("hash", 1, replication_factor=1, split_bytes=MIB // 2)
+        sharding = aegis.Sharding("hash", 1, replication_factor=1, split_bytes=2 * MIB)
         async with aegis.LocalCluster(1, shards=sharding, **store) as cluster:
-            write = ascending_keys(cluster.client(), 1500, bytes(100), prefix=b"{tag}")
+            write = ascending_keys(cluster.client(), 3000, bytes(100), prefix=b"{tag}")
             async with busy_writer(write, writes_max=30, callers=2, write_ms=0, iteration_ms=2) as writer:
-                await writer.until(lambda: writer.writes >= 20)
+                await writer.until(lambda: writer.writes >= 24)
 
     run(main())
 

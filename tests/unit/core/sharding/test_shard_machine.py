@@ -48,3 +48,14 @@ def test_sizing_reads_few_large_values_in_a_step():
         steps += 1
 
     assert (steps, sizing.split_token) == (11, b"20")
+
+
+def test_sizing_divides_adjacent_large_values_among_many_small_rows():
+    state, value = shard_machine().inner, bytes(2**20)
+    state.store.put_all((b"%05d" % number, (b"", 1)) for number in range(20_000))
+    state.store.put_all((b"large%d" % number, (value, 1)) for number in range(10))
+    sizing = Sizing(state, "range", 0)
+
+    sizing.finish()
+
+    assert sizing.split_token == b"large5"
