@@ -98,6 +98,21 @@ def test_write_waits_for_a_split_only_once_and_for_a_limited_time(monkeypatch):
     assert 0.5 < run(main()) < 1.5
 
 
+def test_shortest_lease_outlasts_the_waits_for_a_split(monkeypatch):
+    monkeypatch.setattr(Sizing, "advance", lambda sizing: None)
+
+    async def main():
+        sharding = aegis.Sharding("hash", 1, replication_factor=1, split_bytes=MIB)
+        async with aegis.LocalCluster(1, shards=sharding, seed=1) as cluster:
+            db, write = cluster.client(), loader(cluster.client(), 1, MIB // 4)
+            async with db.lease(ttl=1) as lease, busy_writer(write, writes_max=400, write_ms=0, iteration_ms=20):
+                await db.put("held", "yes", lease=lease)
+                await asyncio.sleep(5)
+                return (await db.get("held")).value
+
+    assert run(main()) == b"yes"
+
+
 class Counter(aegis.StateMachine):
     count: int = 0
 
