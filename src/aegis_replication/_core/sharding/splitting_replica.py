@@ -116,7 +116,9 @@ class SplittingReplica(PlacedReplica):
 
     def _campaign_first(self) -> None:
         """Start the first election, in which the preferred leader has a head start."""
-        self.is_new, voters = False, (*self._placement.shard.voters, self.node)
+        self.is_new, voters, log = False, (*self._placement.shard.voters, self.node), self.raft.log
+        if self.raft.term > (log.term_at(log.last_index) or 0):
+            return  # a faster replica has begun it, and would be deposed at once
         self.raft.campaign_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
 
     # --- what depends on the machine ---

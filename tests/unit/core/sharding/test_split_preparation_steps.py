@@ -1,6 +1,7 @@
 """Tests of what a leader announces and frees while it prepares a split, without a cluster."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,6 +9,7 @@ from aegis_replication._core.replica.effects import Effects, FreeMemory
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.shard_machine import Release, Split
+from aegis_replication._core.sharding.splitting_replica import SplittingReplica
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.reports import PrepareSplit
 from tests.support.merged_shards import apply
@@ -55,3 +57,13 @@ def test_undivided_store_is_freed_only_after_the_release():
     apply(machine, Release())
 
     assert [type(each) for each in advance(preparation).snapshot_requests] == [FreeMemory]
+
+
+@pytest.mark.parametrize(("term", "campaigns"), [(1, True), (2, False)])
+def test_new_replica_campaigns_at_once_only_if_no_other_has_begun_the_first_election(term, campaigns):
+    raft = Mock(term=term, log=Mock(term_at=lambda index: 1), config=Mock(heartbeat_interval_ms=50))
+    replica = Mock(raft=raft, node="n1", _placement=Mock(shard=Mock(voters=("n1", "n2"))))
+
+    SplittingReplica._campaign_first(replica)
+
+    assert raft.campaign_soon.called is campaigns
