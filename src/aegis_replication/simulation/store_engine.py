@@ -14,7 +14,7 @@ class SimulatedEngine:
     full = ""
     size_bytes = live_bytes = compaction_bytes = 0
     deleted_bytes_max = DELETED_BYTES_MAX
-    is_behind = False
+    is_behind = is_crowded = False
 
     def __init__(self) -> None:
         self._flushed_items: dict[bytes, bytes] = {}

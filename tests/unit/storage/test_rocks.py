@@ -338,3 +338,14 @@ def test_starts_with_an_empty_file_current_lose_no_rows(path):
 
     with closing(RocksEngine(path)) as engine:
         assert list(engine.scan(b"", b"9")) == ROWS
+
+
+def test_engine_is_crowded_once_many_flushes_wait_for_a_compaction(path):
+    with closing(RocksEngine(str(path))) as engine:  # compactions pause after opening
+        engine._compact_after, seen = float("inf"), []
+        for _ in range(7):
+            engine.write([(b"key", b"value")])
+            engine.flush()
+            seen.append(engine.is_crowded)
+
+    assert seen == [False] * 6 + [True]

@@ -83,6 +83,10 @@ class RowDatabase(Protocol):
     def is_behind(self) -> bool:
         """Whether large deletions should pause until `reclaim` has caught up."""
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether compactions lag behind the flushes. If that goes on, a flush waits for a whole compaction."""
+
     def flush(self) -> None:
         """Make all earlier writes durable. May be called in another thread. Raises StorageError."""
 

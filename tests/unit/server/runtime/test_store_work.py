@@ -13,7 +13,8 @@ def started_work(damage=None):
     async def in_thread(call, *arguments):
         return call(*arguments)
 
-    state, wake = Mock(needs_attention=False, has_layers=False, engine=Mock(damage=damage, path="state")), Mock()
+    engine = Mock(damage=damage, path="state", is_crowded=False)
+    state, wake = Mock(needs_attention=False, has_layers=False, engine=engine), Mock()
     work = StoreWork("n1", state, in_thread, wake, StoreDelays(), asyncio.get_running_loop().time)
     return work, asyncio.create_task(work.run(print)), wake
 
@@ -29,6 +30,21 @@ def test_checkpoint_waits_for_the_flush_delay_unless_it_is_urgent():
             seen.append((round(now() - start, 1), work.state.flush.call_count))
 
         assert seen == [(0, 1), (0, 2), (StoreDelays().flush, 3)]
+
+    run(main())
+
+
+def test_only_urgent_checkpoints_are_flushed_promptly_while_compactions_lag():
+    async def main():
+        work, _, _ = started_work()
+        work.state.engine.is_crowded, now = True, asyncio.get_running_loop().time
+        start, times = now(), []
+
+        for is_urgent in (True, True, False):
+            await work.create(Mock(kind="checkpoint", is_urgent=is_urgent))
+            times.append(round(now() - start, 1))
+
+        assert times == [0, 0, 5 * StoreDelays().flush]
 
     run(main())
 
