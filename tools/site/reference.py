@@ -20,6 +20,7 @@ SUBMODULES = (
     "testing",
     "contrib",
     "storage_engine",
+    "sqlite",
     "raft",
     "log",
     "transport",

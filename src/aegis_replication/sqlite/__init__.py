@@ -1,0 +1,5 @@
+"""`SQLiteEngine`, the base of a storage engine that keeps its state in SQLite. It needs SQLite 3.37 or later."""
+
+from aegis_replication.sqlite._engine import SQLiteEngine
+
+__all__ = ["SQLiteEngine"]

@@ -1,0 +1,292 @@
+"""The connection that SQLiteEngine gives to handlers. It guards against habits, not against hostile SQL."""
+
+import re
+import sqlite3
+from collections.abc import Callable
+from datetime import datetime
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Final, NoReturn, Self
+from weakref import ref
+
+_DATES: Final = "date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"
+_CLOCKS: Final = {"current_date": "date", "current_time": "time", "current_timestamp": "datetime"}
+_IN_A_FIELD: Final = "send the value in a field of the command"
+_VARYING: Final = {
+    ("random", 0): _IN_A_FIELD,
+    ("randomblob", 1): _IN_A_FIELD,
+    ("changes", 0): "use the cursor's rowcount",
+    ("total_changes", 0): "use the cursor's rowcount",
+    ("sqlite_version", 0): "ask for it in a query",
+    ("sqlite_source_id", 0): "ask for it in a query",
+}
+_SETUP: Final = (
+    *("create_function", "create_aggregate", "create_window_function", "create_collation"),
+    *("load_extension", "set_progress_handler", "setconfig", "setlimit"),
+)
+# A full-text index reads data_version and page_size by itself.
+_PRAGMAS: Final = re.compile(r"((table|index|foreign_key)_\w+|user_version|\w+_check)=.*|(data_version|page_size)=")
+_DEFERRED: Final = re.compile(r"\binitially\s+deferred\b", re.IGNORECASE)
+_ERRORS_OF_ALL_REPLICAS: Final = {
+    getattr(sqlite3, f"SQLITE_{name}") for name in ("ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "LOCKED")
+}
+_ROW_CHANGES: Final = sqlite3.SQLITE_DELETE, sqlite3.SQLITE_UPDATE
+_CURSORS_MAX: Final = 10_000  # after which the references to deleted ones are dropped
+_ENDED: Final = "a conflict has ended the transaction of all commands: replace ROLLBACK with ABORT"
+
+
+def _fetching(fetch: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a cursor's method that reports its errors to the connection, since any row may raise one."""
+
+    def call(cursor: "_Cursor", /, *args: Any, **kwargs: Any) -> Any:
+        """Call `fetch`."""
+        try:
+            return fetch(cursor, *args, **kwargs)
+        except (sqlite3.Error, MemoryError) as error:
+            cursor.connection.raise_explained(error)
+
+    return call
+
+
+class _Cursor(sqlite3.Cursor):
+    """A cursor of a handler."""
+
+    connection: "GuardedConnection"
+
+    fetchone, fetchmany = _fetching(sqlite3.Cursor.fetchone), _fetching(sqlite3.Cursor.fetchmany)
+    fetchall, __next__ = _fetching(sqlite3.Cursor.fetchall), _fetching(sqlite3.Cursor.__next__)
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        """Run one statement."""
+        return self.connection.execute(sql, parameters, _cursor=self)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Any:
+        """Run one statement for each set of parameters."""
+        return self.connection.execute(sql, parameters, _cursor=self, _run=sqlite3.Cursor.executemany)
+
+    def executescript(self, script: str, /) -> Any:
+        """Run several statements. The method of sqlite3 would commit first."""
+        statement = ""
+        for piece in script.split(";"):
+            if sqlite3.complete_statement(statement := f"{statement}{piece};"):
+                self.execute(statement).fetchall()
+                statement = ""
+        return self.execute(statement)
+
+
+def _refusal(reason: str) -> Any:
+    """Return a function that raises ProgrammingError."""
+
+    def refuse(*_: object, **__: object) -> NoReturn:
+        """Raise the error."""
+        raise sqlite3.ProgrammingError(reason)
+
+    return refuse
+
+
+class GuardedConnection(sqlite3.Connection):
+    """A connection whose transaction no handler can end. Without a `clock`, it only reads."""
+
+    rollback = _refusal("to undo a command, raise CommandFailed; to undo a part of it, raise within `with self.db:`")
+    blobopen = _refusal("a blob's handle would outlast its handler: use a statement, as with substr()")
+    set_authorizer = deserialize = _refusal(
+        "SQLiteEngine owns this connection: for full control, write your own engine"
+    )
+    total_changes = property(_refusal("total_changes differs between replicas: use the cursor's rowcount"))
+    isolation_level = autocommit = property(
+        lambda _: None, _refusal("omit isolation_level and autocommit: each request is already atomic")
+    )
+
+    def __init__(
+        self,
+        path: Path,
+        configure: Callable[[Self], None],
+        clock: Callable[[], datetime | None] | None,
+        lock_seconds: float,
+    ) -> None:
+        super().__init__(path, timeout=lock_seconds, isolation_level=None, check_same_thread=False)
+        self.fault: BaseException | None = None  # an error that other replicas may not have
+        self._own, self._cursors = sqlite3.Cursor(self), list[ref[sqlite3.Cursor]]()
+        self._calendar = sqlite3.connect(":memory:", check_same_thread=False) if clock else None
+        self._is_own, self._is_configured, self._is_read_only = False, False, True
+        self._sql = self._reason = self._dropped = ""  # of a handler's current statement
+        try:
+            self._prepare(configure, clock)
+        except BaseException:
+            self.disconnect()
+            raise
+
+    def _prepare(self, configure: Callable[[Self], None], clock: Callable[[], datetime | None] | None) -> None:
+        """Install the guards, and call `configure`, which can't write."""
+        # Some builds default to another secure_delete, with which deleting needs as much room as the deleted rows.
+        for setting in "foreign_keys = on", "fullfsync = on", "temp_store = memory", "secure_delete = fast":
+            self.own(f"pragma {setting}")
+        if clock:
+            self.own("create temp table node_rowid (unused)")
+            self._replace_functions(clock)
+        self.own("pragma query_only = on")
+        super().set_authorizer(self._authorize)
+        configure(self)
+        self._is_configured, self._is_read_only = True, not clock
+        self._factories = self.row_factory, self.text_factory
+        self.own(f"pragma query_only = {self._is_read_only}")
+        for name in _SETUP:
+            setattr(self, name, _refusal(f"the effect of {name} would outlast its handler: call it in `configure`"))
+
+    def _replace_functions(self, clock: Callable[[], datetime | None]) -> None:
+        """Replace the functions that differ between replicas. An authorizer would miss those in a default."""
+        compute = lru_cache(16, typed=True)(self._compute_date)
+        for name, arity in self.own("select name, narg from pragma_function_list"):
+            if name in _DATES or name in _CLOCKS:  # not declared deterministic, or an index could hold 'now'
+                self.create_function(name, arity, partial(lambda name, *values: compute(name, clock(), *values), name))
+        for (name, arity), advice in _VARYING.items():
+            self.create_function(name, arity, partial(self._refuse, f"{name}() differs between replicas: {advice}"))
+
+    # --- for the engine ---
+
+    def own(self, sql: str, *parameters: Any) -> list[Any]:
+        """Run a statement of the engine. The comment keeps handlers from finding it in the cache, authorized."""
+        self._is_own = True
+        try:
+            return self._own.execute(f"{sql} -- aegis", parameters).fetchall()
+        finally:
+            self._is_own = False
+
+    def begin_request(self) -> None:
+        """Begin the savepoint of a request, and reset `lastrowid`, which would show dry runs and restarts."""
+        self.fault = None
+        if self._own.execute("savepoint aegis_block").lastrowid and self._calendar:
+            self._own.execute("replace into node_rowid (rowid) values (0)")
+
+    def end_request(self, kind: type | None) -> None:
+        """Remove what a handler has left on the connection, and end its savepoint, after an exception of `kind`."""
+        self.row_factory, self.text_factory = self._factories
+        while self._cursors:  # an open cursor would keep its snapshot, or prevent the commit
+            if cursor := self._cursors.pop()():
+                cursor.close()
+        self.__exit__(kind)
+
+    def disconnect(self) -> None:
+        """Close the connection."""
+        super().close()
+        if self._calendar:
+            self._calendar.close()
+
+    # --- for handlers ---
+
+    def cursor(self) -> sqlite3.Cursor:  # type: ignore[override]
+        """Return a new cursor."""
+        return super().cursor(_Cursor)
+
+    def execute(
+        self, sql: str, parameters: Any = (), /, _cursor: Any = None, _run: Any = sqlite3.Cursor.execute
+    ) -> Any:
+        """Run one statement. Every statement of a handler passes through this method."""
+        if self.fault or not self.in_transaction:
+            self._require_transaction()
+        self._sql, self._reason, self._dropped = sql, "", ""
+        try:
+            cursor = _run(_cursor or sqlite3.Connection.cursor(self, _Cursor), sql, parameters)
+        except (sqlite3.Error, MemoryError) as error:
+            self.raise_explained(error)
+        if cursor.description:  # a statement without rows has finished
+            self._cursors.append(ref(cursor))
+            if len(self._cursors) % _CURSORS_MAX == 0:
+                self._cursors = [each for each in self._cursors if each()]
+        return cursor
+
+    def executemany(self, sql: str, parameters: Any, /) -> sqlite3.Cursor:
+        """Run one statement for each set of parameters."""
+        return self.cursor().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> sqlite3.Cursor:
+        """Run several statements."""
+        return self.cursor().executescript(script)
+
+    def commit(self) -> None:
+        """Do nothing, because a command is committed as a whole."""
+
+    close = commit
+
+    def __enter__(self) -> Self:
+        self._require_transaction()
+        self._own.execute("savepoint aegis_block")
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> Any:
+        if self.fault or not self.in_transaction:
+            self._require_transaction()
+        try:
+            if kind is not None:
+                self._own.execute("rollback to aegis_block")
+            self._own.execute("release aegis_block")
+        except (sqlite3.Error, MemoryError) as error:
+            self.fault = error  # the savepoint would pass for that of the block around it
+            raise
+
+    # --- the guards ---
+
+    def _require_transaction(self) -> None:
+        """Raise if a handler has caught an error after which it must not continue."""
+        if self.fault:
+            raise self.fault
+        if not self.in_transaction and self._is_configured:
+            raise sqlite3.ProgrammingError(_ENDED)
+
+    def raise_explained(self, error: Exception) -> NoReturn:
+        """Raise the error of a handler's statement, or the reason behind it. Keep one that is this replica's own."""
+        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
+        if code == sqlite3.SQLITE_READONLY and self._is_read_only:
+            self._reason = "a query and `configure` can't write: use a command, or `schema` for the first tables"
+        elif code not in _ERRORS_OF_ALL_REPLICAS or isinstance(error, MemoryError):
+            self.fault, self._reason = error, ""
+        elif str(error).startswith("non-deterministic functions"):
+            self._reason = f"{error}: date functions count as such, so store their result in a column"
+        if self._reason:
+            raise sqlite3.ProgrammingError(self._reason) from None
+        raise error
+
+    def _refuse(self, reason: str, *_: object) -> NoReturn:
+        """Fail the current statement from a callback. sqlite3 drops the exception, so the reason is kept."""
+        self._reason = reason
+        raise sqlite3.ProgrammingError(reason)
+
+    def _authorize(self, action: int, first: str | None, second: str | None, schema: str | None, _: object) -> int:
+        """Refuse a handler's statement whose effect no rollback would undo, or which would end the transaction."""
+        name = (first or "").lower()
+        if self._is_own or action in (sqlite3.SQLITE_READ, sqlite3.SQLITE_ANALYZE) or name == "node_rowid":
+            pass
+        elif action == sqlite3.SQLITE_TRANSACTION:
+            self._refuse(f"omit {first}: each request is already atomic, and `with self.db:` makes a savepoint")
+        elif action == sqlite3.SQLITE_PRAGMA:
+            is_report = second is None and not self._calendar and self._is_configured  # a query may read any setting
+            is_tuning = name == "cache_size" and not self._is_configured
+            if not (is_report or is_tuning or _PRAGMAS.fullmatch(f"{name}={second or ''}")):
+                self._refuse(f"omit pragma {name}: it isn't replicated, and the engine sets WAL and foreign keys")
+        elif action == sqlite3.SQLITE_ATTACH or (action == sqlite3.SQLITE_INSERT and schema == "temp"):
+            self._refuse("attached databases and temporary tables aren't replicated: use an ordinary table, or WITH")
+        elif name.startswith("aegis_"):
+            self._refuse(f"names that begin with aegis_ belong to the node: use another than {name}")
+        elif action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE) and _DEFERRED.search(self._sql):
+            self._refuse("omit INITIALLY DEFERRED: the constraint would fail after its command, and stop the nodes")
+        elif action == sqlite3.SQLITE_DROP_TABLE:
+            self._dropped = name
+        elif action in _ROW_CHANGES and self._dropped not in ("", name) and not name.startswith("sqlite_"):
+            self._refuse(f"dropping {self._dropped} would change the rows of {name}: rebuild or drop that first")
+        return sqlite3.SQLITE_OK
+
+    def _compute_date(self, name: str, now: datetime | None, *arguments: Any) -> Any:
+        """Return the result of one of SQLite's date functions, with `now` as the current time."""
+        assert self._calendar, "only the writer replaces functions"
+        values, start = [*arguments], int(name == "strftime")
+        values += ["now"] * (len(values) == start)
+        for place, value in enumerate(values[start:], start):
+            text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+            word = text.partition("\0")[0].lower()
+            if word in ("localtime", "utc") or (place == start and word.startswith("subsec")):
+                self._refuse(f"'{word}' differs between replicas: use 'now', which is in UTC")
+            if word == "now":
+                moment = now or self._refuse("`schema` has no current time: insert such rows with a command")
+                values[place] = moment.isoformat(" ", "milliseconds")
+        call = f"select {_CLOCKS.get(name, name)}({', '.join('?' * len(values))})"
+        return self._calendar.execute(call, values).fetchone()[0]

@@ -1,0 +1,296 @@
+"""SQLiteEngine, which supplies every method of an engine's contract, and runs each handler in a savepoint."""
+
+import hashlib
+import inspect
+import os
+import sqlite3
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, Final
+
+from aegis_replication.errors import CommandFailed, IncompatibleVersion, InvalidArgument, StorageError
+from aegis_replication.sqlite._connection import GuardedConnection
+from aegis_replication.storage_engine import Command, DryRunFirst, TransactionalEngine
+
+_FILE: Final = "engine.db"
+_APPLICATION_ID: Final = 0x41454731  # "AEG1": the node's tables have their first layout
+_SQLITE_MIN: Final = 3, 37  # for pragma table_list
+_LOCK_SECONDS: Final = 60  # for which another program may lock the file
+_SLACK_BYTES: Final = 8 * 2**20  # by which the files may exceed the database
+_WAL_ATTEMPTS, _WAL_WAIT_MS = 10, 100  # in one long attempt, SQLite would wait for a lock that newer queries pass on
+_DIGEST_ROWS, _DIGEST_BYTES = 500, 2**17  # of each table
+_COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema = 'main'
+    and (type = 'table' or type = 'shadow' and name glob '*_content')
+    and name not glob 'sqlite_*' and name not glob 'aegis_*' order by name"""
+
+
+class _Running(threading.local):
+    """The handler that this thread is running."""
+
+    db: GuardedConnection | None = None
+
+
+_running: Final = _Running()
+
+
+class SQLiteEngine(TransactionalEngine, DryRunFirst):
+    """The base of an engine that keeps its whole state in SQLite's tables. This base is experimental.
+
+    Give it a `kind`, a `schema`, and handlers that use `self.db`. Each command is atomic, and a violated constraint
+    refuses it with `CommandFailed`. Its SQL sees `self.now` as the current time. Each query reads one snapshot, and
+    can't write. A handler may call another.
+
+    With shards, each has its own database, so constraints and row ids hold for each shard alone.
+    """
+
+    schema: str = ""
+    """The statements that make the first state. Never edit them: change tables by a command, sent with `call_all`."""
+
+    readers = 2
+
+    @property
+    def db(self) -> sqlite3.Connection:
+        """The connection of the running handler. `with self.db:` is a savepoint, and `commit()` does nothing."""
+        if (db := _running.db) is None:
+            raise RuntimeError("only handlers can use self.db: put tables in `schema`, and functions in `configure`")
+        return db
+
+    def configure(self, db: sqlite3.Connection) -> None:
+        """Prepare each new connection, as with `create_function`, a `row_factory` or `pragma cache_size`.
+
+        It can't write, and the tables may not exist yet.
+        """
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if _running.db is not None:
+            raise AttributeError(f"a handler can't set self.{name}, which no rollback would undo: use a table")
+        super().__setattr__(name, value)
+
+    # --- the handlers ---
+
+    def _aegis_wrap_handlers(self, names: Iterable[str]) -> None:
+        """Make the methods with these names run as requests, also when one handler calls another."""
+        cls = type(self)
+        if sqlite3.sqlite_version_info < _SQLITE_MIN:
+            raise IncompatibleVersion(
+                f"{cls.__name__} needs SQLite 3.37 or later, but this Python has {sqlite3.sqlite_version}: upgrade "
+                "SQLite, or use a Python that includes its own"
+            )
+        for name, member in inspect.getmembers_static(cls):
+            if isinstance(member, cached_property) or hasattr(type(member), "cache_clear"):
+                raise InvalidArgument(f"{cls.__name__}.{name} is cached, which no rollback would undo: omit the cache")
+        for name in {*names, "prune", "sizes", "digest"} - vars(self).keys():
+            if hasattr(self, name):
+                setattr(self, name, partial(self.__run, getattr(self, name), name == "prune"))
+
+    def __run(self, method: Callable[..., Any], writes: bool, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a handler in a savepoint, on the connection of its caller, or else on one that suits its request."""
+        try:
+            if _running.db is not None:
+                with _running.db:
+                    return method(*args, **kwargs)
+            db = self.__writer if writes or (args and isinstance(args[0], Command)) else self.__take_reader()
+            try:
+                db.begin_request()
+                _running.db = db
+                try:
+                    result = method(*args, **kwargs)
+                    result = [*result] if hasattr(result, "__next__") else result
+                except BaseException as error:
+                    db.end_request(type(error))
+                    raise
+                db.end_request(None)
+                return result
+            finally:
+                _running.db = None
+                if db is not self.__writer:
+                    self.__return_reader(db)
+        except sqlite3.IntegrityError as error:
+            raise CommandFailed("IntegrityError", str(error)) from error
+
+    def __take_reader(self) -> GuardedConnection:
+        """Return an idle connection for a query, or a new one."""
+        try:
+            return self.__idle.pop()
+        except IndexError:
+            return GuardedConnection(self.__path, self.configure, None, _LOCK_SECONDS)
+
+    def __return_reader(self, db: GuardedConnection) -> None:
+        """Keep a connection for the next query, unless a fault has left it in its snapshot."""
+        if db.in_transaction:
+            db.disconnect()
+        else:
+            self.__idle.append(db)
+
+    # --- the contract ---
+
+    def open(self, directory: Path) -> None:
+        """Open or create the database. Raises IncompatibleVersion for an edited `schema`, or another engine's files."""
+        self.__path, self.__slack_bytes = directory / _FILE, _SLACK_BYTES
+        self.__idle, self.__views = list[GuardedConnection](), set[sqlite3.Connection]()
+        foreign = IncompatibleVersion(
+            f"{directory} holds the files of another engine, or of a later release: start the node with that one. To "
+            "move to SQLiteEngine, copy the rows into a new cluster"
+        )
+        if not self.__path.exists() and any(directory.iterdir()):
+            raise foreign
+        is_new = True  # until the schema is committed, so that a crash before that leaves a file that opens
+        db = GuardedConnection(self.__path, self.configure, lambda: None if is_new else self.now, _LOCK_SECONDS)
+        self.__writer = db
+        try:
+            if not db.own("select 1 from sqlite_schema limit 1"):
+                self.__create()
+            is_new = False
+            if db.own("pragma application_id") != [(_APPLICATION_ID,)]:
+                raise foreign
+            self.__require_same_schema()
+            db.own("pragma synchronous = normal")
+            db.own(f"pragma journal_size_limit = {_SLACK_BYTES // 2}")
+            [(self.__page_bytes,)] = db.own("pragma page_size")
+        except BaseException:
+            db.disconnect()
+            raise
+
+    def __create(self) -> None:
+        """Create all tables in one transaction."""
+        db = self.__writer
+        for statement in (
+            "pragma auto_vacuum = full",
+            "pragma journal_mode = wal",
+            "pragma synchronous = normal",
+            "begin immediate",
+            f"pragma application_id = {_APPLICATION_ID}",
+            "create table aegis_metadata (key primary key, value) without rowid",
+        ):
+            db.own(statement)
+        db.own("create table aegis_schema as select ? as text", self.schema)
+        try:
+            db.executescript(self.schema)
+        except sqlite3.Error as error:
+            if db.fault:
+                raise
+            raise InvalidArgument(f"{type(self).__name__}.schema fails: {error}") from error
+        db.own("commit")
+
+    def __require_same_schema(self) -> None:
+        """Raise IncompatibleVersion unless `schema` is the one that made the file, apart from its white space."""
+        [(first,)] = self.__writer.own("select cast(text as blob) from aegis_schema")  # whatever the `text_factory`
+        if first.decode().split() != self.schema.split():
+            raise IncompatibleVersion(
+                f"{type(self).__name__}.schema was edited. Delete the data of a test cluster. Otherwise, change the "
+                f"tables in a new command, send that with call_all, and restore this schema:\n{first.decode()}"
+            )
+
+    def close(self) -> None:
+        """Close all connections. The writer comes last, so that it empties the WAL."""
+        for view in self.__views:
+            view.close()
+        for db in *self.__idle, self.__writer:
+            db.disconnect()
+
+    def begin(self) -> None:
+        """Begin the transaction of a batch. Raises StorageError if another program locks the file for a minute."""
+        try:
+            self.__writer.own("begin immediate")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
+                raise
+            cure = "close that program, and restart the node. Other programs may only read this file"
+            raise StorageError(f"another program has locked {self.__path} for {_LOCK_SECONDS} s: {cure}") from error
+
+    def commit(self) -> None:
+        """Commit a batch, and empty the WAL if the files exceed the data by 8 MiB."""
+        self.__writer.own("commit")
+        [(pages,)] = self.__writer.own("pragma page_count")
+        slack = os.stat(self.__path).st_size + os.stat(f"{self.__path}-wal").st_size - pages * self.__page_bytes
+        if slack <= _SLACK_BYTES:
+            self.__slack_bytes = _SLACK_BYTES
+        elif slack > self.__slack_bytes and not self.__views:
+            # After a failure, the limit doubles, so that a long query doesn't delay every commit.
+            self.__slack_bytes = _SLACK_BYTES if self.__empty_wal() else 2 * slack
+
+    def __empty_wal(self) -> bool:
+        """Empty the WAL, which also shrinks the database. Return False if queries or a full disk prevent it."""
+        db = self.__writer
+        db.own(f"pragma busy_timeout = {_WAL_WAIT_MS}")
+        try:
+            with suppress(sqlite3.OperationalError):  # the WAL keeps every commit
+                return not all(db.own("pragma wal_checkpoint(truncate)")[0][0] for _ in range(_WAL_ATTEMPTS))
+            return False
+        finally:
+            db.own(f"pragma busy_timeout = {round(1000 * _LOCK_SECONDS)}")
+
+    def flush(self) -> None:
+        """Make all commits durable. One synchronous write flushes the whole WAL."""
+        for pragma in "synchronous = full", f"application_id = {_APPLICATION_ID}", "synchronous = normal":
+            self.__writer.own(f"pragma {pragma}")
+
+    def save_metadata(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Store the node's metadata in the table `aegis_metadata`."""
+        for key, value in changes.items():
+            if value is None:
+                self.__writer.own("delete from aegis_metadata where key = ?", key)
+            else:
+                self.__writer.own("replace into aegis_metadata values (?, ?)", key, value)
+
+    def load_metadata(self) -> dict[bytes, bytes]:
+        """Return the node's metadata."""
+        return dict(self.__writer.own("select key, value from aegis_metadata"))
+
+    @contextmanager
+    def dry_run(self) -> Iterator[None]:
+        """Run the block in a transaction that is rolled back."""
+        self.begin()
+        try:
+            yield
+        finally:
+            if self.__writer.in_transaction:  # a conflict or a disk error may have ended it
+                self.__writer.own("rollback")
+
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        """Run the block in a savepoint that is rolled back."""
+        self.__writer.own("savepoint aegis_trial")
+        yield
+        self.__writer.own("rollback to aegis_trial")
+        self.__writer.own("release aegis_trial")
+
+    def checkpoint(self, directory: Path) -> Callable[[], None]:
+        """Fix a view of the database, and return a function that copies it while commands continue."""
+        view = sqlite3.connect(self.__path, timeout=_LOCK_SECONDS, check_same_thread=False)
+        view.executescript("begin; select count(*) from sqlite_schema")  # only a read fixes the view
+        self.__views.add(view)
+
+        def copy() -> None:
+            """Copy the view, and release it."""
+            try:
+                with closing(view), closing(sqlite3.connect(directory / _FILE)) as target:
+                    target.execute("pragma synchronous = off")  # the node flushes what it keeps
+                    view.backup(target)
+            finally:
+                self.__views.discard(view)
+
+        return copy
+
+    def digest(self) -> bytes:
+        """Hash the names in the schema and the last 500 rows of each table, so that the cost stays small.
+
+        The text of a definition is left out, because `ALTER TABLE` rewrites it differently in each version of SQLite.
+        """
+        db = self.db
+        db.row_factory, db.text_factory = None, partial(str, encoding="utf-8", errors="surrogateescape")
+        [(first,)] = db.execute("select text from aegis_schema")
+        names = db.execute("select type, name from sqlite_schema where name not glob 'sqlite_*' order by 1, 2")
+        digest = hashlib.sha256(ascii((first.split(), names.fetchall())).encode())
+        for table, lacks_rowid in db.execute(_COMPARED_TABLES).fetchall():
+            key = db.execute("select cid + 1 from pragma_table_xinfo(?) where pk order by pk", [table]).fetchall()
+            order = ", ".join(f"{column} desc" for (column,) in key) if lacks_rowid else "_rowid_ desc"
+            quoted, size = table.replace('"', '""'), 0
+            for row in db.execute(f'select * from "{quoted}" order by {order} limit {_DIGEST_ROWS}'):
+                digest.update(text := ascii(row).encode())
+                if (size := size + len(text)) > _DIGEST_BYTES:
+                    break
+        return digest.digest()
