@@ -1,11 +1,12 @@
 """The commands of `aegis ring`: how evenly nodes would share keys, and what a change would move."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Literal, TypeAlias
 
 from cyclopts import Parameter
 
+from aegis_replication._base.decoding import BOM
 from aegis_replication._server.observability.writing import printable
 from aegis_replication.cli.options import FORMAT, Flag, Format, make_command, subcommand
 from aegis_replication.cli.output import print_record, print_rows, quantity, say
@@ -37,6 +38,7 @@ BAR_WIDTH = 40
 NODES_MAX = 10_000
 MOVES_SHOWN = 20
 _NUMBER_PATTERN = re.compile(r"[+-]?[0-9]+([.][0-9]*)?")
+_LINE_BREAK_PATTERN = re.compile(r"[\r\n](?!\s*@)")  # a line that begins with a label continues its node
 _BAR_BLOCK_CHARACTERS = " ▏▎▍▌▋▊▉█"
 
 
@@ -65,7 +67,8 @@ def plan(
     specs
         The node ids, with optional labels and weights, such as n1@zone=eu@host=h7@weight=2.
     nodes
-        An alternative to SPECS: a number of nodes, which are named n1, n2, ..., or a comma-separated list of nodes.
+        An alternative to SPECS: a number of nodes, which are named n1, n2, ..., or a list of nodes that are
+        separated by commas or line breaks.
     add
         A node to add. Can be repeated.
     remove
@@ -73,15 +76,15 @@ def plan(
     replicas
         The number of replicas of each key, used to calculate the data that moves.
     """
-    before = _make_placement(algorithm, [*map(_parse_node, specs), *_parse_node_list(nodes)], vnodes)
+    before = _make_placement(algorithm, [*map(_parse_node, _lines_of(*specs)), *_parse_node_list(nodes)], vnodes)
     if not before.nodes:
         raise InvalidArgument(
             "no nodes were given: list them, as in  aegis ring plan n1 n2 n3,  or give a number: --nodes 3"
         )
     after = before.copy()
-    for id in remove:
+    for id in _lines_of(*remove):
         after.remove_node(id)
-    after.add_nodes([*map(_parse_node, add)])
+    after.add_nodes([*map(_parse_node, _lines_of(*add))])
     moved = before.diff(after, replicas=replicas, spread=_parse_labels(spread)) if add or remove else None
     _print_plan(after.stats(), moved, format.output)
 
@@ -108,8 +111,8 @@ def diff(
     Parameters
     ----------
     before
-        The nodes before the change: a number of nodes, which are named n1, n2, ..., or a comma-separated list such as
-        n1@zone=eu,n2@zone=us@weight=2.
+        The nodes before the change: a number of nodes, which are named n1, n2, ..., or a list with commas or line
+        breaks, such as n1@zone=eu,n2@zone=us@weight=2.
     after
         The nodes after the change, in the same form as --before.
     after_algorithm
@@ -147,7 +150,8 @@ def lookup(
     keys
         The keys to look up.
     nodes
-        A number of nodes, which are named n1, n2, ..., or a comma-separated list such as n1@zone=eu,n2@zone=us.
+        A number of nodes, which are named n1, n2, ..., or a list with commas or line breaks, such as
+        n1@zone=eu,n2@zone=us.
     replicas
         The number of replicas of each key.
     why
@@ -294,13 +298,22 @@ def _apply_node_changes(old: PlacementBase[Any], goal: PlacementBase[Any]) -> Pl
     return new
 
 
+def _lines_of(*arguments: str) -> Iterator[str]:
+    """Yield the lines of arguments such as "$(cat nodes.txt)", without blank lines and byte order marks."""
+    for argument in arguments:
+        lines = (line.lstrip(BOM).strip() for line in _LINE_BREAK_PATTERN.split(argument))
+        # An empty argument, as from an unset variable, is left for the caller to refuse.
+        yield from filter(None, lines) if argument.strip(" \t") else [argument]
+
+
 def _parse_labels(text: str) -> tuple[str, ...]:
-    return tuple(part.strip() for part in text.split(",") if part.strip())
+    return tuple(part.strip() for line in _lines_of(text) for part in line.split(",") if part.strip())
 
 
 def _parse_node_list(text: str) -> list[Node]:
-    """Return the nodes in a list with commas or semicolons, or as many nodes as a number says."""
-    if _NUMBER_PATTERN.fullmatch(text.strip()):
+    """Return the nodes in a list with commas, semicolons or line breaks, or as many nodes as a number says."""
+    text = ",".join(_lines_of(text))
+    if _NUMBER_PATTERN.fullmatch(text):
         count = float(text)
         if not count.is_integer() or not 1 <= count <= NODES_MAX:
             raise InvalidArgument(f"{text} nodes: give 1 to {NODES_MAX:,}, or their names separated by commas")

@@ -126,3 +126,30 @@ def test_node_lists_tolerate_case_spacing_and_separator_variants(aegis):
     assert shares("--nodes", "10.0.0.1; 10.0.0.2@weight = 3") == [("10.0.0.1", 0.25), ("10.0.0.2", 0.75)]
     assert len(shares("--nodes", "3.0")) == 3
     assert "2.5 nodes: give 1 to 10,000" in aegis("ring", "plan", "--nodes", "2.5").err
+
+
+@pytest.mark.parametrize(
+    ("lines", "commas"),
+    [
+        ("n1@zone=a\nn 2@zone=b\nn3", "n1@zone=a,n 2@zone=b,n3"),
+        ("\ufeffn1\r\n\r\nn2,\r\n\ufeffn3\r", "n1,n2,n3"),
+        ("n1\rn2\r\n  @weight=2\nn3", "n1,n2@weight=2,n3"),
+        ("\ufeff3\r", "n1,n2,n3"),
+    ],
+)
+def test_a_files_lines_are_the_same_nodes_as_a_list_with_commas(aegis, lines, commas):
+    lookup = ("ring", "lookup", *"abcdef", "--vnodes", "4", "--replicas", "3", "--nodes")
+
+    ran = aegis(*lookup, lines)
+
+    assert ran.code == exit_codes.OK, ran.err
+    assert ran == aegis(*lookup, commas)
+
+
+def test_plan_takes_lines_in_place_of_repeated_arguments(aegis):
+    plan = ("ring", "plan", "--vnodes", "4", "-o", "json")
+
+    ran = aegis(*plan, "\ufeffa\r\nb\r\nc", "\r", "--add", "d\ne", "--remove", "a\r\nb\r")
+
+    assert [share["node"] for share in ran.json["shares"]] == ["c", "d", "e"]
+    assert aegis(*plan, "a", "").code != exit_codes.OK
