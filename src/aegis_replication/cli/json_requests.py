@@ -1,19 +1,35 @@
 """A storage engine's requests and results as JSON. A request is an object here, and an array in the log."""
 
-import dataclasses
+import builtins
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from datetime import datetime, time, timedelta
+from decimal import Decimal
 from types import UnionType
 from typing import Any, Final, NoReturn, Union, get_args, get_origin
+from uuid import UUID
 
 import msgspec
+from msgspec import inspect
 
+from aegis_replication._base.typed_decoders import type_info
 from aegis_replication._core.sharding.engine_batches import batch_field
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.state_machine._requests import Command, Query, checked_decoder
 
 _ARRAYS: Final = (list, tuple, set, frozenset)
+_MAPPINGS: Final = (dict, getattr(builtins, "frozendict", dict))
+_KEYS_WITH_SEVERAL_SPELLINGS: Final[dict[type, Any]] = {
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.DecimalType: Decimal,
+    inspect.BytesType: bytes,
+    inspect.UUIDType: UUID,
+    inspect.DateTimeType: datetime,
+    inspect.TimeType: time,
+    inspect.TimeDeltaType: timedelta,
+}
 
 
 def decode_request(kind: type, text: str) -> Any:
@@ -25,13 +41,14 @@ def decode_request(kind: type, text: str) -> Any:
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"{name}: {text!r:.60} is not JSON: {error}") from None
     try:
-        twin = msgspec.json.decode(text, type=_with_twins(kind, {}))
-        _check_fields(given, twin, "$")
+        twin_kind = _with_twins(kind, {})
+        twin = msgspec.json.decode(text, type=twin_kind)
+        _check_fields(given, type_info(twin_kind), "$")
     except (*UNDECODABLE, ValueError) as error:
         names = ", ".join(field.encode_name for field in msgspec.structs.fields(kind))
         raise InvalidArgument(f"{name}({names}): {error}") from None
     try:
-        return msgspec.convert(twin, kind, from_attributes=True)
+        return _without_twins(twin, "$")
     except Exception as error:  # whatever the user's `__post_init__` raises
         raise InvalidArgument(f"{name}: {str(error) or type(error).__name__}") from error
 
@@ -88,7 +105,7 @@ def _make_twin(kind: Any, twins: dict[type, type]) -> type:
             (each.name, Any, declare(default=each.default, default_factory=each.default_factory, name=each.encode_name))
             for each in fields
         ],
-        namespace={config.tag_field: config.tag},  # `convert` reads the request's own tag as an attribute
+        namespace={"__request__": kind},
         tag=kind.__name__,
         tag_field=config.tag_field,
         frozen=True,
@@ -100,31 +117,92 @@ def _make_twin(kind: Any, twins: dict[type, type]) -> type:
     return twin
 
 
-def _check_fields(given: Any, decoded: Any, path: str) -> None:
-    """Raise ValueError if decoding has dropped a field of `given`, as plain structs and dataclasses do by default."""
-    if isinstance(decoded, msgspec.Raw):
+def _without_twins(value: Any, path: str) -> Any:
+    """Return `value` with a request in place of each twin. `msgspec.convert` would refuse an Enum of numbers."""
+    kind: Any = type(value)
+    if kind in _MAPPINGS:
+        return kind({key: _without_twins(item, f"{path}.{key}") for key, item in value.items()})
+    if kind in _ARRAYS or (isinstance(value, tuple) and hasattr(kind, "_make")):
+        items = (_without_twins(item, f"{path}[{position}]") for position, item in enumerate(value))
+        return getattr(kind, "_make", kind)(items)
+    if not hasattr(kind, "__request__"):
+        return value
+    names = zip(kind.__struct_fields__, kind.__struct_encode_fields__)
+    fields = {name: _without_twins(getattr(value, name), f"{path}.{in_json}") for name, in_json in names}
+    try:
+        return kind.__request__(**fields)
+    except (TypeError, ValueError) as error:
+        if path == "$":
+            raise
+        raise ValueError(f"{error} - at `{path}`") from error
+
+
+def _check_fields(given: Any, info: inspect.Type, path: str) -> None:
+    """Raise ValueError if decoding `given` as the type `info` drops a part of it, as most types do with unknown fields.
+
+    The decoded value couldn't show that, because a set has no order, and `__post_init__` may change anything.
+    """
+    if isinstance(info, inspect.Metadata):
+        _check_fields(given, info.type, path)
+    elif isinstance(info, inspect.RawType):
         raise ValueError(f"`Raw` holds msgpack, and can't be given as JSON - at `{path}`")
-    if isinstance(given, list) and isinstance(decoded, list | tuple):
-        for position, (item, value) in enumerate(zip(given, decoded)):
-            _check_fields(item, value, f"{path}[{position}]")
+    elif isinstance(info, inspect.UnionType):
+        if isinstance(given, list | dict) and inspect.AnyType() not in info.types:
+            for member in info.types:  # at most one has the shape and the tag of `given`
+                _check_fields(given, member, path)
+    elif isinstance(given, list):
+        for position, item_type in _item_types(given, info, path):
+            _check_fields(given[position], item_type, f"{path}[{position}]")
     elif isinstance(given, dict):
-        known = _values_by_name(given, decoded)
-        for name, item in given.items():
-            if name not in known:
-                raise ValueError(f"Object contains unknown field `{name}` - at `{path}`")
-            _check_fields(item, known[name], f"{path}.{name}")
+        for name, member_type in _member_types(given, info, path):
+            _check_fields(given[name], member_type, f"{path}.{name}")
 
 
-def _values_by_name(given: dict[str, Any], decoded: Any) -> dict[Any, Any]:
-    """Return the values of what was decoded from the object `given`, by their names in JSON."""
-    if isinstance(decoded, msgspec.Struct):
-        values = dict(zip(decoded.__struct_encode_fields__, msgspec.structs.astuple(decoded)))
-        return {decoded.__struct_config__.tag_field: None, **values}
-    if dataclasses.is_dataclass(decoded):
-        return {field.name: getattr(decoded, field.name) for field in dataclasses.fields(decoded)}
-    if isinstance(decoded, dict):  # its keys may have been converted; only a TypedDict drops some
-        return dict(zip(given, decoded.values())) if len(given) == len(decoded) else decoded
-    return given
+def _item_types(given: list[Any], info: inspect.Type, path: str) -> Iterable[tuple[int, inspect.Type]]:
+    """Return the positions and types of an array's items, if `info` describes it. Raises ValueError for a surplus."""
+    match info:
+        case inspect.CollectionType():
+            return enumerate([info.item_type] * len(given))
+        case inspect.TupleType():
+            types = [*info.item_types]
+        case inspect.NamedTupleType() | inspect.StructType(array_like=True, tag=None):
+            types = [field.type for field in info.fields]
+        case inspect.StructType(array_like=True) if given[:1] == [info.tag]:
+            types = [inspect.AnyType(), *(field.type for field in info.fields)]
+        case _:
+            return ()
+    if len(given) > len(types):
+        raise ValueError(f"Expected `array` of at most length {len(types)}, got {len(given)} - at `{path}`")
+    return enumerate(types[: len(given)])
+
+
+def _member_types(given: dict[str, Any], info: Any, path: str) -> Iterable[tuple[str, inspect.Type]]:
+    """Return the names and types of an object's members, if `info` describes it. Raises ValueError for a lost one."""
+    types: dict[Any, inspect.Type]
+    match info:
+        case inspect.DataclassType() | inspect.TypedDictType():  # the former includes attrs classes
+            types = {field.encode_name: field.type for field in info.fields}
+        case inspect.StructType(array_like=False) if info.tag_field not in given or given[info.tag_field] == info.tag:
+            types = {info.tag_field: inspect.AnyType()} | {field.encode_name: field.type for field in info.fields}
+        case _ if hasattr(info, "value_type"):  # a dict or frozendict
+            _check_keys(given, info.key_type, path)
+            return ((name, info.value_type) for name in given)
+        case _:
+            return ()
+    for name in given:
+        if name not in types:
+            raise ValueError(f"Object contains unknown field `{name}` - at `{path}`")
+    return ((name, types[name]) for name in given)
+
+
+def _check_keys(given: dict[str, Any], info: inspect.Type, path: str) -> None:
+    """Raise ValueError if two names of an object stand for one key of the type `info`, as "1.0" and "1.00" can."""
+    if kind := _KEYS_WITH_SEVERAL_SPELLINGS.get(type(info.type if isinstance(info, inspect.Metadata) else info)):
+        names = msgspec.json.encode({name: name for name in given})
+        kept = {*msgspec.json.decode(names, type=dict[kind, str]).values()}  # type: ignore[valid-type]
+        for name in given:
+            if name not in kept:
+                raise ValueError(f"an object has the key {name!r:.60} in two spellings: keep one - at `{path}`")
 
 
 def _fields_of(request: Any) -> dict[str, Any]:

@@ -189,3 +189,11 @@ def test_roles_apply_over_tls(aegis, serve, tmp_path):
         assert aegis("call", ADD, ONE, *root).json == 1
         assert aegis("call", ADD, ONE, *reader).code == exit_codes.NOT_ALLOWED
         assert aegis("query", MEAN, *reader).json == 1
+
+
+def test_an_error_that_is_not_about_routing_has_no_advice_on_options(aegis, serve):
+    with serve():
+        ran = aegis("call", ADD, json.dumps({"counts": {"a": 2**65}}))
+
+    assert ran.code == exit_codes.USAGE
+    assert "--key" not in ran.err

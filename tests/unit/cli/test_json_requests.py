@@ -5,7 +5,10 @@ import math
 import re
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import Enum, Flag
+from typing import Literal, NamedTuple, TypedDict
 
+import attrs
 import msgspec
 import pytest
 
@@ -94,3 +97,96 @@ def test_joined_parts_decode_to_one_request_with_all_items(count):
 def test_a_repeated_name_is_refused():
     with pytest.raises(InvalidArgument, match="the name '7' twice"):
         decode_request(Draw, '{"layerName": "a", "styles": {"7": {}, "7": {}}}')
+
+
+Priority = Enum("Priority", ["LOW", "HIGH"])
+Access = Flag("Access", ["READ", "WRITE"])
+
+
+class Order(Command[None], frozen=True, tag=4):
+    priority: Priority = Priority.LOW
+    access: Access = Access.READ
+    note: Literal["urgent", None] = None
+
+
+@attrs.frozen
+class Line:
+    quantity: int = 1
+
+
+@attrs.define
+class Stock:
+    counts: dict[str, int]
+
+    def __attrs_post_init__(self):
+        self.counts = {name: count for name, count in self.counts.items() if count}
+
+
+class Row(msgspec.Struct, array_like=True):
+    line: Line
+
+
+class TaggedRow(Row, tag=1):
+    pass
+
+
+class WideRow(Row, tag=2):
+    width: int
+
+
+class Pair(NamedTuple):
+    line: Line
+
+
+class Fields(TypedDict):
+    line: Line
+
+
+def decode_field(hint, text):
+    kind = msgspec.defstruct("Request", [("field", hint)], bases=(Command,))
+    return decode_request(kind, f'{{"field": {text}}}').field
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "value"),
+    [
+        (Order, "{}", Order()),
+        (set[Order], '[{"priority": 2, "access": 3}]', {Order(Priority.HIGH, Access.READ | Access.WRITE)}),
+        (dict[Priority, Order | None], '{"2": {}}', {Priority.HIGH: Order()}),
+        (Line, '{"quantity": 40}', Line(40)),
+        (Stock, '{"counts": {"tea": 0}}', Stock({})),
+        (TaggedRow | WideRow, "[2, {}, 7]", WideRow(Line(), 7)),
+    ],
+)
+def test_a_field_gets_the_value_that_a_program_would_give(hint, text, value):
+    assert decode_field(hint, text) == value
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "cause"),
+    [
+        (Line | None, '{"quantiy": 40}', "`quantiy` - at `$.field`"),
+        (frozenset[Line], '[{"quantiy": 40}]', "`quantiy` - at `$.field[0]`"),
+        (Pair, '[{"quantiy": 40}]', "`quantiy` - at `$.field[0]`"),
+        (Fields, '{"line": {"quantiy": 40}}', "`quantiy` - at `$.field.line`"),
+        (TaggedRow | WideRow, '[1, {"quantiy": 40}]', "`quantiy` - at `$.field[1]`"),
+        (Row, "[{}, 7]", "at most length 1"),
+        (TaggedRow | WideRow, "[1, {}, 7]", "at most length 2"),
+        (dict[Decimal, int], '{"1.0": 1, "1.00": 2}', "'1.0' in two spellings"),
+    ],
+)
+def test_json_that_would_lose_a_value_is_refused(hint, text, cause):
+    with pytest.raises(InvalidArgument, match=re.escape(cause)):
+        decode_field(hint, text)
+
+
+def test_a_nested_request_that_refuses_its_fields_is_named_by_its_path():
+    class Positive(Command[None], frozen=True):
+        number: int
+
+        def __post_init__(self):
+            if self.number <= 0:
+                raise ValueError("too small")
+
+    with pytest.raises(InvalidArgument, match=re.escape("too small - at `$.field[1]`")):
+        decode_field(list[Positive], '[{"number": 1}, {"number": 0}]')

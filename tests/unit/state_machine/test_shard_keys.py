@@ -1,7 +1,7 @@
 """Where a request may have a ShardKey, and how a batch is divided by it."""
 
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple, NewType, TypedDict
+from typing import Annotated, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -122,3 +122,8 @@ def test_a_batch_needs_one_key_in_each_item(hint):
 def test_a_string_is_not_divided_into_characters():
     with pytest.raises(InvalidArgument, match="is a str"):
         Batch(request(list[ShardKey[str]], "az"), HALVES)
+
+
+def test_a_literal_of_mixed_types_hides_no_mark():
+    """Before 0.22, msgspec can't describe such a Literal. `make test-lowest` runs such a version."""
+    assert keys_of(request(tuple[ShardKey[str], Literal["a", 1, None]], ("ada", None))) == [b"ada"]
