@@ -1,11 +1,12 @@
-"""Measure how long calls wait while a database grows with `shards="auto"` and the default settings.
+"""Measure how long calls wait while a database is loaded, backed up and spread to a fourth node, with default settings.
 
-Callers load batches into three local nodes. Beside them, others write a row, read one, and ask all shards; only the
-last has more than the default timeout. Then all nodes are killed and restarted, a fourth joins, and a backup is taken
-and restored. It needs free space of eight times the data.
+Callers load batches into three local nodes. During all three steps, others write a row, read one, and ask all shards;
+only the last has more than the default timeout. Then all nodes are killed and restarted, and the backup is restored.
+It needs free space of eight times the data.
 
-    python benchmarks/engine_growth.py [--mib 1024] [--row-bytes 100] [--keys [disk|memory]] [--plot FILE.svg]
+    python benchmarks/engine_growth.py [--mib 2048] [--row-bytes 100] [--shards 16|auto] [--keys [disk|memory]]
                                        [--strategy hash|range] [--random-keys] [--callers 1] [--load-only]
+                                       [--plot FILE.svg]
 """
 
 import argparse
@@ -85,7 +86,7 @@ class Keys(Engine):
 
 
 class Growth:
-    """One load, and the record of its calls."""
+    """One load with the steps after it, and the record of their calls."""
 
     def __init__(self, store: Engine, asked: argparse.Namespace) -> None:
         self.store, self.asked, self.began, self.rows, self.is_over = store, asked, time.monotonic(), 0, False
@@ -93,7 +94,7 @@ class Growth:
         self.maps: list[tuple[ShardMap, int]] = []  # each map, and the number of samples when it was seen last
         self.calls: dict[str, list[tuple[float, float]]] = {"batch": [], "write": [], "query": [], "all shards": []}
         self.failures: Counter[str] = Counter()
-        self.doublings: dict[str, float] = {}  # when the number of shards reached each power of two
+        self.marks: dict[str, float] = {}  # when a step began, or the number of shards reached a power of two
 
     @property
     def seconds(self) -> float:
@@ -101,21 +102,39 @@ class Growth:
         return time.monotonic() - self.began
 
     async def run(self, nodes: LocalProcesses) -> None:
-        """Load the data beside the probes, and wait for the last splits."""
-        store, numbers, size_bytes, row_bytes = self.store, count(), self.asked.mib * MIB, self.asked.row_bytes
+        """Take the steps beside the probes."""
+        store, numbers = self.store, count()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._probe("write", lambda: store.load({f"probe{next(numbers)}": b""}), rows=1))
             tasks.create_task(self._probe("query", lambda: store.get(f"{next(numbers):0{KEY_BYTES}}")))
             tasks.create_task(self._probe("all shards", store.ask_all))
-            tasks.create_task(self._show_progress(row_bytes))
-            for start in range(0, size_bytes, GIB):
-                began, end = self.seconds, min(start + GIB, size_bytes)
-                batches = self._batches(range(start // row_bytes, end // row_bytes))
-                await asyncio.gather(*[self._load(batches) for _ in range(self.asked.callers)])
-                report(f"GiB {start // GIB + 1}, MiB/s", f"{(end - start) / MIB / (self.seconds - began):.1f}")
-            await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
-            await store.ask_all()
+            tasks.create_task(self._show_progress())
+            await self._step("load", self._load_all(nodes))
+            if not self.asked.load_only:
+                await self._step("backup", store.db.backup(nodes.directory / "backup", timeout=PATIENT_SECONDS))
+                await self._step("fourth node", asyncio.to_thread(add_node, nodes))
             self.is_over = True
+
+    async def _step(self, name: str, work: Awaitable[object]) -> None:
+        """Report the duration of a step, and the longest calls that have ended within it or in the next second."""
+        began = self.marks[name] = self.seconds
+        await work
+        report(f"{name.capitalize()}, s", f"{self.seconds - began:.0f}")
+        await asyncio.sleep(1)
+        for kind, calls in self.calls.items():
+            if durations := [seconds for start, seconds in calls if start + seconds > began]:
+                report(f"{name.capitalize()}, longest call: {kind}, s", f"{max(durations):.2f}")
+
+    async def _load_all(self, nodes: LocalProcesses) -> None:
+        """Load the data, and wait for the last splits."""
+        size_bytes, row_bytes = self.asked.mib * MIB, self.asked.row_bytes
+        for start in range(0, size_bytes, GIB):
+            began, end = self.seconds, min(start + GIB, size_bytes)
+            batches = self._batches(range(start // row_bytes, end // row_bytes))
+            await asyncio.gather(*[self._load(batches) for _ in range(self.asked.callers)])
+            report(f"GiB {start // GIB + 1}, MiB/s", f"{(end - start) / MIB / (self.seconds - began):.1f}")
+        await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
+        await self.store.ask_all()
 
     def _batches(self, numbers: range) -> Iterator[dict[str, bytes]]:
         """Yield the rows with these numbers, and with random values."""
@@ -147,7 +166,7 @@ class Growth:
         return max(ratios)
 
     async def _probe(self, kind: str, call: Callable[[], Awaitable[None]], rows: int = 0) -> None:
-        """Repeat a call until the load is over."""
+        """Repeat a call until the last step is over."""
         while not self.is_over:
             await self._time(kind, call(), rows)
             await asyncio.sleep(0.25)
@@ -163,16 +182,16 @@ class Growth:
             print(f"{start:.0f} s: {kind}: {error!r}", file=sys.stderr)
         self.calls[kind].append((start, self.seconds - start))
 
-    async def _show_progress(self, row_bytes: int) -> None:
+    async def _show_progress(self) -> None:
         """Follow the number of shards, and print a line every ten seconds."""
         for turn in count():
             shards = len(await self.store.db.shard_map(timeout=PATIENT_SECONDS))
-            if shards >= 4:  # earlier labels would overlap
-                self.doublings.setdefault(str(1 << shards.bit_length() - 1), self.seconds)
+            if self.asked.shards == "auto" and shards >= 8:  # earlier labels would overlap
+                self.marks.setdefault(f"{1 << shards.bit_length() - 1} shards", self.seconds)
             if turn % 10 == 0:
-                longest = max((seconds for _, seconds in self.calls["batch"]), default=0)
-                size = f"{self.rows * row_bytes // MIB:,} MiB in {shards} shards"
-                print(f"{self.seconds:.0f} s: {size}; longest batch {longest:.1f} s", file=sys.stderr)
+                longest = max((seconds for calls in self.calls.values() for _, seconds in calls), default=0)
+                size = f"{self.rows * self.asked.row_bytes // MIB:,} MiB in {shards} shards"
+                print(f"{self.seconds:.0f} s: {size}; longest call {longest:.1f} s", file=sys.stderr)
             if self.is_over:
                 return
             await asyncio.sleep(1)
@@ -200,15 +219,13 @@ def count_new_leaders(nodes: LocalProcesses) -> tuple[int, int]:
 
 
 async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> int:
-    """Load the data, report on that, and return the number of acknowledged rows."""
+    """Take the steps, report on them, and return the number of acknowledged rows."""
     growth = Growth(store, asked)
-    with timed("Growth"):
-        await growth.run(nodes)
+    await growth.run(nodes)
     handovers, elections = count_new_leaders(nodes)
     report("Shards", len(await store.db.shard_map()))
-    report("Largest shard, in times its limit", f"{growth.largest_shard():.2f}")
-    for kind, calls in growth.calls.items():
-        report(f"Longest call: {kind}, s", f"{max(seconds for _, seconds in calls):.1f}")
+    if asked.shards == "auto":
+        report("Largest shard, in times its limit", f"{growth.largest_shard():.2f}")
     report("Failed calls", f"{growth.failures.total()} of {sum(map(len, growth.calls.values())):,}")
     report("Handovers for balance", handovers)
     report("Elections, besides each new shard's first", elections)
@@ -216,22 +233,14 @@ async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) 
     if asked.plot:
         name = f"The {asked.keys} store" if asked.keys else "SQLite"
         title = f"{name}: {asked.mib:,} MiB in rows of {asked.row_bytes:,} bytes"
-        asked.plot.write_text(latency_chart.draw(title, growth.calls, growth.doublings))
+        asked.plot.write_text(latency_chart.draw(title, growth.calls, growth.marks))
     return growth.rows
 
 
-async def operate(nodes: LocalProcesses, store: Engine) -> None:
-    """Time a restart, a fourth node and a backup."""
-    with timed("Restart of all nodes"):
-        nodes.kill_all()
-        nodes.start()
-        await store.ask_all()
-    with timed("A fourth node gets its share"):
-        nodes.add("n4").start()
-        await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
-    with timed("Backup"):
-        await store.db.backup(nodes.directory / "backup", timeout=PATIENT_SECONDS)
-    report("Peak memory since the restart, MiB", max(peak_resident_bytes(n.pid) for n in nodes.nodes.values()) // MIB)
+def add_node(nodes: LocalProcesses) -> None:
+    """Start a fourth node, and wait until it has its share."""
+    nodes.add("n4").start()
+    nodes.wait_at_rest(timeout=PATIENT_SECONDS)
 
 
 async def restore(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
@@ -257,7 +266,10 @@ async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
         store = (Keys if asked.keys else Engine)(db)
         acknowledged = await grow(nodes, store, asked)
         if not asked.load_only:
-            await operate(nodes, store)
+            with timed("Restart of all nodes"):
+                nodes.kill_all()
+                nodes.start()
+                await store.ask_all()
         report("Rows stored; acknowledged", f"{await store.count():,}; {acknowledged:,}")
     if not asked.load_only:
         nodes.stop()
@@ -266,23 +278,26 @@ async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
 
 def node_options(asked: argparse.Namespace) -> list[str]:
     """Return the flags of each node."""
-    options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:Rows"]
+    engine = "SplittingRows" if asked.shards == "auto" else "Rows"
+    options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:{engine}"]
     return [*options, "--log-level", "debug"]  # at which shards log their handovers
 
 
 def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mib", type=int, default=1024, help="the size of all keys and values (1024)")
+    parser.add_argument("--mib", type=int, default=2048, help="the size of all keys and values (2048)")
+    parser.add_argument("--shards", default="16", help="their fixed number, or auto (16)")
     parser.add_argument("--row-bytes", type=int, default=100, help="the size of a key with its value (100)")
     parser.add_argument("--keys", nargs="?", const="disk", choices=("disk", "memory"), help="keys instead of SQLite")
     parser.add_argument("--strategy", choices=("hash", "range"), default="hash", help="of the shards (hash)")
     parser.add_argument("--random-keys", action="store_true", help="load the keys in scattered order, not ascending")
     parser.add_argument("--callers", type=int, default=1, help="how many load at the same time (1)")
-    parser.add_argument("--load-only", action="store_true", help="skip the restart and all that follows it")
+    parser.add_argument("--load-only", action="store_true", help="skip the backup and all that follows it")
     parser.add_argument("--plot", type=Path, help="draw the latency over time into this SVG file")
     asked = parser.parse_args()
-    sharding = aegis.Sharding(auto=True, strategy=asked.strategy)
+    shards = {"auto": True} if asked.shards == "auto" else {"shard_count": int(asked.shards)}
+    sharding = aegis.Sharding(strategy=asked.strategy, **shards)
     print("| Measure | Result |\n| --- | ---: |")
     with (
         tempfile.TemporaryDirectory(prefix="engine-growth-") as directory,

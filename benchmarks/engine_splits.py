@@ -9,19 +9,18 @@ queries all shards. The first election of the new shard isn't counted. It needs 
 import argparse
 import asyncio
 import os
-import sqlite3
 import sys
 import tempfile
 import time
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
 from itertools import product, takewhile
 from pathlib import Path
 from random import Random
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, Splittable, TransactionalEngine, handles
 
 ROW_BYTES, TENANT_ROWS, TENANTS_PER_MIB = 1024, 64, 16
@@ -84,24 +83,11 @@ class Tenants(TransactionalEngine, Splittable):
         return tenants.stop if self.has_rows_from(key_of(tenants.stop)) else None
 
 
-class SQLite(Tenants):
+class SQLite(SQLiteEngine, Tenants):
     """An engine whose checkpoint copies its file."""
 
     kind = "tenants-sqlite"
-
-    def open(self, directory: Path) -> None:
-        """Open or create the database."""
-        self.path = directory / "data.db"
-        self.db = sqlite3.connect(self.path, isolation_level=None)
-        self.db.executescript("""
-            pragma journal_mode = wal; pragma synchronous = normal; pragma secure_delete = off;
-            create table if not exists items (key primary key, value);
-            create table if not exists metadata (key primary key, value);
-        """)
-
-    def close(self) -> None:
-        """Close the database."""
-        self.db.close()
+    schema = "create table items (key primary key, value)"
 
     def put(self, rows: Mapping[bytes, bytes]) -> None:
         """Store rows."""
@@ -118,38 +104,6 @@ class SQLite(Tenants):
     @handles(Count)
     def _count(self, query: Count) -> int:
         return int(self.db.execute("select count(*) from items").fetchone()[0])
-
-    def begin(self) -> None:
-        """Begin a transaction."""
-        self.db.execute("begin")
-
-    def commit(self) -> None:
-        """Commit the transaction."""
-        self.db.execute("commit")
-
-    def save_metadata(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Store the node's metadata."""
-        self.db.executemany("replace into metadata values (?, ?)", changes.items())
-
-    def load_metadata(self) -> dict[bytes, bytes]:
-        """Return the node's metadata."""
-        return dict(self.db.execute("select key, value from metadata where value is not null"))
-
-    def flush(self) -> None:
-        """Make all commits durable."""
-        self.db.executescript("pragma synchronous = full; pragma user_version = 1; pragma synchronous = normal")
-
-    def checkpoint(self, directory: Path) -> Callable[[], None]:
-        """Open a view, and return the function that copies it."""
-        view = sqlite3.connect(self.path, check_same_thread=False)
-        view.executescript("begin; select count(*) from sqlite_master")
-
-        def copy() -> None:
-            with closing(view), closing(sqlite3.connect(directory / self.path.name)) as target:
-                target.execute("pragma synchronous = off")
-                view.backup(target)
-
-        return copy
 
 
 class RocksDB(Tenants):

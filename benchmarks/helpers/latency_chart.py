@@ -33,10 +33,9 @@ def draw(title: str, calls: Mapping[str, Sequence[tuple[float, float]]], marks: 
     for seconds, label in LEVELS.items():
         parts.append(f'<path d="M{LEFT} {up(seconds):.1f}H{WIDTH - RIGHT}" stroke="#ddd"/>')
         parts.append(text(LEFT - 8, up(seconds) + 4, label, anchor="end"))
-    for label, moment in marks.items():
+    for row, (label, moment) in enumerate(marks.items()):  # in two rows, since marks may be close
         parts.append(f'<path d="M{across(moment):.1f} {TOP}V{HEIGHT - BOTTOM}" stroke="#ddd"/>')
-        parts.append(text(across(moment), TOP - 6, label, anchor="middle", size=11))
-    parts.append(text(WIDTH - RIGHT + 16, TOP - 6, "shards", size=11))
+        parts.append(text(across(moment), TOP - 6 - 12 * (row % 2), label, anchor="middle", size=11))
     for row, (kind, each) in enumerate(calls.items()):
         longest: dict[int, float] = {}
         for start, seconds in each:
