@@ -2,6 +2,7 @@
 
 import re
 import sqlite3
+import threading
 from collections.abc import Callable
 from datetime import datetime
 from functools import lru_cache, partial
@@ -35,6 +36,15 @@ _CURSORS_MAX: Final = 10_000  # after which the references to deleted ones are d
 _ENDED: Final = "a conflict has ended the transaction of all commands: replace ROLLBACK with ABORT"
 
 
+class _Running(threading.local):
+    """The connection of the handler that this thread is running."""
+
+    db: "GuardedConnection | None" = None
+
+
+running: Final = _Running()
+
+
 def _fetching(fetch: Callable[..., Any]) -> Callable[..., Any]:
     """Return a cursor's method that reports its errors to the connection, since any row may raise one."""
 
@@ -51,6 +61,7 @@ def _fetching(fetch: Callable[..., Any]) -> Callable[..., Any]:
 class _Cursor(sqlite3.Cursor):
     """A cursor of a handler."""
 
+    __slots__ = ()
     connection: "GuardedConnection"
 
     fetchone, fetchmany = _fetching(sqlite3.Cursor.fetchone), _fetching(sqlite3.Cursor.fetchmany)
@@ -152,19 +163,26 @@ class GuardedConnection(sqlite3.Connection):
         finally:
             self._is_own = False
 
-    def begin_request(self) -> None:
-        """Begin the savepoint of a request, and reset `lastrowid`, which would show dry runs and restarts."""
-        self.fault = None
-        if self._own.execute("savepoint aegis_block").lastrowid and self._calendar:
-            self._own.execute("replace into node_rowid (rowid) values (0)")
-
-    def end_request(self, kind: type | None) -> None:
-        """Remove what a handler has left on the connection, and end its savepoint, after an exception of `kind`."""
-        self.row_factory, self.text_factory = self._factories
-        while self._cursors:  # an open cursor would keep its snapshot, or prevent the commit
-            if cursor := self._cursors.pop()():
-                cursor.close()
-        self.__exit__(kind)
+    def serve(self, handler: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of a request's handler. It runs in a savepoint, and leaves nothing but its rows."""
+        own, kind, self.fault = self._own, None, None
+        if own.lastrowid and self._calendar:  # it would show dry runs and restarts, and only an insert resets it
+            own.execute("replace into node_rowid (rowid) values (0)")
+        own.execute("savepoint aegis_block")
+        running.db = self
+        try:
+            result = handler(*args, **kwargs)
+            return [*result] if hasattr(result, "__next__") else result
+        except BaseException as error:
+            kind = type(error)
+            raise
+        finally:
+            running.db = None
+            self.row_factory, self.text_factory = self._factories
+            while self._cursors:  # an open cursor would keep its snapshot, or prevent the commit
+                if cursor := self._cursors.pop()():
+                    cursor.close()
+            self.__exit__(kind, None, None)
 
     def disconnect(self) -> None:
         """Close the connection."""
@@ -213,7 +231,7 @@ class GuardedConnection(sqlite3.Connection):
         self._own.execute("savepoint aegis_block")
         return self
 
-    def __exit__(self, kind: object, *_: object) -> Any:
+    def __exit__(self, kind: object, _error: object, _traceback: object) -> Any:
         if self.fault or not self.in_transaction:
             self._require_transaction()
         try:

@@ -4,7 +4,6 @@ import hashlib
 import inspect
 import os
 import sqlite3
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from aegis_replication.errors import CommandFailed, IncompatibleVersion, InvalidArgument, StorageError
-from aegis_replication.sqlite._connection import GuardedConnection
+from aegis_replication.sqlite._connection import GuardedConnection, running
 from aegis_replication.storage_engine import Command, DryRunFirst, TransactionalEngine
 
 _FILE: Final = "engine.db"
@@ -25,15 +24,6 @@ _DIGEST_ROWS, _DIGEST_BYTES = 500, 2**17  # of each table
 _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema = 'main'
     and (type = 'table' or type = 'shadow' and name glob '*_content')
     and name not glob 'sqlite_*' and name not glob 'aegis_*' order by name"""
-
-
-class _Running(threading.local):
-    """The handler that this thread is running."""
-
-    db: GuardedConnection | None = None
-
-
-_running: Final = _Running()
 
 
 class SQLiteEngine(TransactionalEngine, DryRunFirst):
@@ -54,7 +44,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     @property
     def db(self) -> sqlite3.Connection:
         """The connection of the running handler. `with self.db:` is a savepoint, and `commit()` does nothing."""
-        if (db := _running.db) is None:
+        if (db := running.db) is None:
             raise RuntimeError("only handlers can use self.db: put tables in `schema`, and functions in `configure`")
         return db
 
@@ -65,7 +55,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         """
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if _running.db is not None:
+        if running.db is not None:
             raise AttributeError(f"a handler can't set self.{name}, which no rollback would undo: use a table")
         super().__setattr__(name, value)
 
@@ -89,25 +79,16 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     def __run(self, method: Callable[..., Any], writes: bool, /, *args: Any, **kwargs: Any) -> Any:
         """Run a handler in a savepoint, on the connection of its caller, or else on one that suits its request."""
         try:
-            if _running.db is not None:
-                with _running.db:
+            if running.db is not None:
+                with running.db:
                     return method(*args, **kwargs)
-            db = self.__writer if writes or (args and isinstance(args[0], Command)) else self.__take_reader()
+            if writes or (args and isinstance(args[0], Command)):
+                return self.__writer.serve(method, args, kwargs)
+            db = self.__take_reader()
             try:
-                db.begin_request()
-                _running.db = db
-                try:
-                    result = method(*args, **kwargs)
-                    result = [*result] if hasattr(result, "__next__") else result
-                except BaseException as error:
-                    db.end_request(type(error))
-                    raise
-                db.end_request(None)
-                return result
+                return db.serve(method, args, kwargs)
             finally:
-                _running.db = None
-                if db is not self.__writer:
-                    self.__return_reader(db)
+                self.__return_reader(db)
         except sqlite3.IntegrityError as error:
             raise CommandFailed("IntegrityError", str(error)) from error
 
