@@ -2,13 +2,14 @@
 
 import re
 import sqlite3
-import threading
 from collections.abc import Callable
 from datetime import datetime
 from functools import lru_cache, partial
-from pathlib import Path
+from threading import get_ident
 from typing import Any, Final, NoReturn, Self
 from weakref import ref
+
+from aegis_replication.errors import CommandFailed
 
 _DATES: Final = "date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"
 _CLOCKS: Final = {"current_date": "date", "current_time": "time", "current_timestamp": "datetime"}
@@ -36,13 +37,8 @@ _CURSORS_MAX: Final = 10_000  # after which the references to deleted ones are d
 _ENDED: Final = "a conflict has ended the transaction of all commands: replace ROLLBACK with ABORT"
 
 
-class _Running(threading.local):
-    """The connection of the handler that this thread is running."""
-
-    db: "GuardedConnection | None" = None
-
-
-running: Final = _Running()
+running: Final[dict[int, "GuardedConnection"]] = {}
+"""The connection of each running handler, by its thread. A threading.local would cost three times as much."""
 
 
 def _fetching(fetch: Callable[..., Any]) -> Callable[..., Any]:
@@ -85,6 +81,13 @@ class _Cursor(sqlite3.Cursor):
         return self.execute(statement)
 
 
+def raise_refusal(error: BaseException) -> NoReturn:
+    """Raise the exception of a handler, or CommandFailed for a violated constraint."""
+    if isinstance(error, sqlite3.IntegrityError):
+        raise CommandFailed("IntegrityError", str(error)) from error
+    raise error
+
+
 def _refusal(reason: str) -> Any:
     """Return a function that raises ProgrammingError."""
 
@@ -98,6 +101,9 @@ def _refusal(reason: str) -> Any:
 class GuardedConnection(sqlite3.Connection):
     """A connection whose transaction no handler can end. Without a `clock`, it only reads."""
 
+    # Slots speed up what each command uses.
+    __slots__ = "__dict__", "_calendar", "_cursors", "_dropped", "_factories", "_own", "_reason", "_sql", "fault"
+
     rollback = _refusal("to undo a command, raise CommandFailed; to undo a part of it, raise within `with self.db:`")
     blobopen = _refusal("a blob's handle would outlast its handler: use a statement, as with substr()")
     set_authorizer = deserialize = _refusal(
@@ -110,7 +116,7 @@ class GuardedConnection(sqlite3.Connection):
 
     def __init__(
         self,
-        path: Path,
+        path: str,
         configure: Callable[[Self], None],
         clock: Callable[[], datetime | None] | None,
         lock_seconds: float,
@@ -163,21 +169,21 @@ class GuardedConnection(sqlite3.Connection):
         finally:
             self._is_own = False
 
-    def serve(self, handler: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def serve(self, handler: Callable[[Any], Any], request: object) -> Any:
         """Return the result of a request's handler. It runs in a savepoint, and leaves nothing but its rows."""
-        own, kind, self.fault = self._own, None, None
+        own, thread, kind, self.fault = self._own, get_ident(), None, None
         if own.lastrowid and self._calendar:  # it would show dry runs and restarts, and only an insert resets it
             own.execute("replace into node_rowid (rowid) values (0)")
         own.execute("savepoint aegis_block")
-        running.db = self
+        running[thread] = self
         try:
-            result = handler(*args, **kwargs)
-            return [*result] if hasattr(result, "__next__") else result
+            result = handler(request)
+            return result if result is None or not hasattr(result, "__next__") else [*result]
         except BaseException as error:
             kind = type(error)
-            raise
+            raise_refusal(error)
         finally:
-            running.db = None
+            del running[thread]
             self.row_factory, self.text_factory = self._factories
             while self._cursors:  # an open cursor would keep its snapshot, or prevent the commit
                 if cursor := self._cursors.pop()():

@@ -4,15 +4,16 @@ import hashlib
 import inspect
 import os
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
+from threading import get_ident
 from typing import Any, Final
 
-from aegis_replication.errors import CommandFailed, IncompatibleVersion, InvalidArgument, StorageError
-from aegis_replication.sqlite._connection import GuardedConnection, running
-from aegis_replication.storage_engine import Command, DryRunFirst, TransactionalEngine
+from aegis_replication.errors import IncompatibleVersion, InvalidArgument, StorageError
+from aegis_replication.sqlite._connection import GuardedConnection, raise_refusal, running
+from aegis_replication.storage_engine import Command, DryRunFirst, Splittable, TransactionalEngine
 
 _FILE: Final = "engine.db"
 _APPLICATION_ID: Final = 0x41454731  # "AEG1": the node's tables have their first layout
@@ -44,7 +45,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     @property
     def db(self) -> sqlite3.Connection:
         """The connection of the running handler. `with self.db:` is a savepoint, and `commit()` does nothing."""
-        if (db := running.db) is None:
+        if (db := running.get(get_ident())) is None:
             raise RuntimeError("only handlers can use self.db: put tables in `schema`, and functions in `configure`")
         return db
 
@@ -55,14 +56,14 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         """
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if running.db is not None:
+        if get_ident() in running:
             raise AttributeError(f"a handler can't set self.{name}, which no rollback would undo: use a table")
         super().__setattr__(name, value)
 
     # --- the handlers ---
 
-    def _aegis_wrap_handlers(self, names: Iterable[str]) -> None:
-        """Make the methods with these names run as requests, also when one handler calls another."""
+    def _aegis_wrap_handlers(self, names: Mapping[type, str]) -> dict[type, Callable[[Any], Any]]:
+        """Return the node's handlers for the methods with these names, and wrap those for all other callers."""
         cls = type(self)
         if sqlite3.sqlite_version_info < _SQLITE_MIN:
             raise IncompatibleVersion(
@@ -72,51 +73,55 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         for name, member in inspect.getmembers_static(cls):
             if isinstance(member, cached_property) or hasattr(type(member), "cache_clear"):
                 raise InvalidArgument(f"{cls.__name__}.{name} is cached, which no rollback would undo: omit the cache")
-        for name in {*names, "prune", "sizes", "digest"} - vars(self).keys():
-            if hasattr(self, name):
-                setattr(self, name, partial(self.__run, getattr(self, name), name == "prune"))
+        wrapped = {*names.values(), "digest", *(("prune", "sizes") if issubclass(cls, Splittable) else ())}
+        for name in wrapped & vars(self).keys():  # the node asks more than once
+            delattr(self, name)
+        methods = {name: getattr(self, name) for name in wrapped}
+        vars(self).update({name: partial(self.__call, method, name == "prune") for name, method in methods.items()})
+        return {
+            kind: partial(self.__write if issubclass(kind, Command) else self.__read, methods[name])
+            for kind, name in names.items()
+        }
 
-    def __run(self, method: Callable[..., Any], writes: bool, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a handler in a savepoint, on the connection of its caller, or else on one that suits its request."""
+    def __call(self, method: Callable[..., Any], writes: bool, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method in a savepoint of the running handler, or else as a request of its own."""
+        if (db := running.get(get_ident())) is None:
+            return (self.__write if writes else self.__read)(lambda _: method(*args, **kwargs), None)
         try:
-            if running.db is not None:
-                with running.db:
-                    return method(*args, **kwargs)
-            if writes or (args and isinstance(args[0], Command)):
-                return self.__writer.serve(method, args, kwargs)
-            db = self.__take_reader()
-            try:
-                return db.serve(method, args, kwargs)
-            finally:
-                self.__return_reader(db)
+            with db:
+                return method(*args, **kwargs)
         except sqlite3.IntegrityError as error:
-            raise CommandFailed("IntegrityError", str(error)) from error
+            raise_refusal(error)
 
-    def __take_reader(self) -> GuardedConnection:
-        """Return an idle connection for a query, or a new one."""
+    def __write(self, handler: Callable[[Any], Any], request: object) -> Any:
+        """Run a handler in the transaction of the current batch."""
+        return self.__writer.serve(handler, request)
+
+    def __read(self, handler: Callable[[Any], Any], request: object) -> Any:
+        """Run a handler on an idle connection that can't write, or on a new one."""
         try:
-            return self.__idle.pop()
+            db = self.__idle.pop()
         except IndexError:
-            return GuardedConnection(self.__path, self.configure, None, _LOCK_SECONDS)
-
-    def __return_reader(self, db: GuardedConnection) -> None:
-        """Keep a connection for the next query, unless a fault has left it in its snapshot."""
-        if db.in_transaction:
-            db.disconnect()
-        else:
-            self.__idle.append(db)
+            db = GuardedConnection(self.__path, self.configure, None, _LOCK_SECONDS)
+        try:
+            return db.serve(handler, request)
+        finally:
+            if db.in_transaction:  # a fault has left it in its snapshot
+                db.disconnect()
+            else:
+                self.__idle.append(db)
 
     # --- the contract ---
 
     def open(self, directory: Path) -> None:
         """Open or create the database. Raises IncompatibleVersion for an edited `schema`, or another engine's files."""
-        self.__path, self.__slack_bytes = directory / _FILE, _SLACK_BYTES
+        self.__path, self.__slack_bytes = str(directory / _FILE), _SLACK_BYTES
         self.__idle, self.__views = list[GuardedConnection](), set[sqlite3.Connection]()
         foreign = IncompatibleVersion(
             f"{directory} holds the files of another engine, or of a later release: start the node with that one. To "
             "move to SQLiteEngine, copy the rows into a new cluster"
         )
-        if not self.__path.exists() and any(directory.iterdir()):
+        if not os.path.exists(self.__path) and any(directory.iterdir()):
             raise foreign
         is_new = True  # until the schema is committed, so that a crash before that leaves a file that opens
         db = GuardedConnection(self.__path, self.configure, lambda: None if is_new else self.now, _LOCK_SECONDS)
