@@ -1,5 +1,6 @@
 """The cluster of docs/builders/tutorial.md works as shown, on free ports. `make docs` runs the other examples."""
 
+import json
 import re
 import textwrap
 
@@ -10,7 +11,7 @@ from tests.support.waiting import HUNG_SECONDS, until
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 
 
-def test_nodes_serve_the_saved_engine_and_survive_a_kill(project):
+def test_saved_engine_is_served_restored_and_spread_and_survives_a_kill(project):
     page = (DOCS / "builders/tutorial.md").read_text(encoding="utf-8")
     shown = sorted(set(ADDRESS.findall(page)))
     free = dict(zip(shown, addresses(len(shown))))
@@ -25,17 +26,40 @@ def test_nodes_serve_the_saved_engine_and_survive_a_kill(project):
         (project.directory / "client.py").write_text(program)
         return project.run("python client.py").stdout
 
-    (project.directory / "shortener.py").write_text("".join(blocks("python")[:2]))
-    peers, *commands = blocks("sh")[0].splitlines()
-    project.environment["PEERS"] = peers.removeprefix("PEERS=")
-    logs = [project.start(command.removesuffix("&")) for command in commands]
-    project.environment["AEGIS_ENDPOINTS"] = re.search(r'"aegis://(.*)"', page)[1]
-    until("the cluster is healthy", lambda: project.run("aegis status").returncode == 0)
+    def run_shell(block: str) -> str:
+        """Run a block's commands in order, and return the output of the last one."""
+        printed = ""
+        for command in block.splitlines():
+            if command.endswith("&"):
+                logs.append(project.start(command.removesuffix("&")))
+            else:
+                ended = project.run(command)
+                assert ended.returncode == 0, command
+                printed = ended.stdout
+        return printed
+
+    def replicas_on_fourth_node() -> int:
+        shards = json.loads(project.run("aegis shard map -o json").stdout)["shards"]
+        return sum("n4" in shard["voters"] for shard in shards)
+
+    logs = []
+    start, query, backup, restore, join = blocks("sh")
     (client,) = blocks("python no-run: needs the three nodes")
+    (project.directory / "shortener.py").write_text(blocks("python")[0])
+    project.environment["PEERS"], _, start = start.removeprefix("PEERS=").partition("\n")
+    project.environment["AEGIS_ENDPOINTS"] = re.search(r'"aegis://(.*)"', page)[1]
+    project.environment["AEGIS_TIMEOUT"] = str(HUNG_SECONDS)
+    run_shell(start)
+    until("the cluster is healthy", lambda: project.run("aegis status").returncode == 0)
     run_client(client)
+
+    run_shell(backup)
+    assert run_shell(restore) == '"https://www.python.org"\n'
+    run_shell(join)
+    until("the fourth node has a quarter of the replicas", lambda: replicas_on_fourth_node() == 12)
     project.processes[0].kill()
 
     reader = f"{client.splitlines()[0]}\n    print(await db.query(Resolve('py')))"
     assert run_client(reader) == "https://www.python.org\n"
-    assert project.run(blocks("sh")[1]).stdout == '"https://www.python.org"\n'
+    assert run_shell(query) == '"https://www.python.org"\n'
     assert not any("Traceback" in log() for log in logs)

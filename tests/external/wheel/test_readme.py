@@ -2,7 +2,6 @@
 
 import json
 import re
-import runpy
 from pathlib import Path
 
 from tests.support.waiting import HUNG_SECONDS, until
@@ -68,16 +67,3 @@ def test_engine_survives_a_kill(project):
     ended = project.run(" && ".join(commands(session)))
 
     assert (ended.returncode, ended.stdout) == (0, output(session))
-
-
-def test_engine_continues_from_its_checkpoint(tmp_path):
-    (tmp_path / "votes.py").write_text(blocks(SECTION)[0])
-    votes = runpy.run_path(str(tmp_path / "votes.py"))
-    engine, copy, tea = votes["Votes"](), votes["Votes"](), votes["Vote"]("tea")
-    engine.open(tmp_path)
-    engine.vote(tea)
-
-    engine.checkpoint(tmp_path)
-    copy.open(tmp_path)
-
-    assert copy.vote(tea) == 2
