@@ -213,6 +213,8 @@ class GuardedConnection(sqlite3.Connection):
             cursor = _run(_cursor or sqlite3.Connection.cursor(self, _Cursor), sql, parameters)
         except (sqlite3.Error, MemoryError) as error:
             self.raise_explained(error)
+        except OverflowError as error:
+            raise OverflowError(f"{error}: store a number of more than 64 bits as text") from None
         if cursor.description:  # a statement without rows has finished
             self._cursors.append(ref(cursor))
             if len(self._cursors) % _CURSORS_MAX == 0:
@@ -266,6 +268,8 @@ class GuardedConnection(sqlite3.Connection):
             self.fault, self._reason = error, ""
         elif str(error).startswith("non-deterministic functions"):
             self._reason = f"{error}: date functions count as such, so store their result in a column"
+        elif str(error).startswith("cannot VACUUM"):
+            self._reason = "omit VACUUM: the file shrinks by itself when rows are deleted"
         if self._reason:
             raise sqlite3.ProgrammingError(self._reason) from None
         raise error
@@ -286,7 +290,7 @@ class GuardedConnection(sqlite3.Connection):
             is_report = second is None and not self._calendar and self._is_configured  # a query may read any setting
             is_tuning = name == "cache_size" and not self._is_configured
             if not (is_report or is_tuning or _PRAGMAS.fullmatch(f"{name}={second or ''}")):
-                self._refuse(f"omit pragma {name}: it isn't replicated, and the engine sets WAL and foreign keys")
+                self._refuse(f"omit pragma {name}: the engine chooses the settings, and only queries can read them")
         elif action == sqlite3.SQLITE_ATTACH or (action == sqlite3.SQLITE_INSERT and schema == "temp"):
             self._refuse("attached databases and temporary tables aren't replicated: use an ordinary table, or WITH")
         elif name.startswith("aegis_"):
