@@ -39,9 +39,7 @@ class Batch:
         """Return the request with only the items of `shard`, in their order; None if there are none."""
         if not (positions := sorted(self._positions_in(shard))):
             return None
-        part = copy(self._request)  # `replace` would pass the fields through `__post_init__` again
-        msgspec.structs.force_setattr(part, self._field, self._collection(map(self._items.__getitem__, positions)))
-        return part
+        return with_items(self._request, self._field, self._collection(map(self._items.__getitem__, positions)))
 
     def call_for(self, shard: Shard) -> OwnCall:
         """Return the part of `shard` in the envelope of a call with a key, which may run while the shard prunes."""
@@ -60,6 +58,13 @@ def batch_field(kind: type) -> str | None:
         case [[str(field), step, *in_item]] if step is EACH_ITEM and EACH_ITEM not in in_item:
             return field
     return None
+
+
+def with_items(batch: msgspec.Struct, field: str, items: Any) -> Any:
+    """Return a copy of `batch` whose `field` is `items`. `replace` would pass through `__post_init__` again."""
+    part = copy(batch)
+    msgspec.structs.force_setattr(part, field, items)
+    return part
 
 
 def _divided_field(request: msgspec.Struct) -> str:

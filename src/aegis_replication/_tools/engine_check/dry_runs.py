@@ -28,7 +28,7 @@ def _check_undo(history: History, length: int) -> None:
     """Check dry runs of up to `length` commands, before each command."""
     mistake = (
         "`dry_run` must run commands as usual, and then undo everything, also caches and counters "
-        "(a shallow copy shares its nested values)"
+        "(a shallow copy shares its nested values; a handler must not commit, as `with connection:` does in sqlite3)"
     )
     with history.replica() as driver:
         for position in range(history.end):

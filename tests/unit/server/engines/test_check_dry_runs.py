@@ -9,7 +9,7 @@ import pytest
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.storage_engine import DryRunFirst, Query, ShardKey, StorageEngine, handles
 from aegis_replication.testing import check_machine
-from tests.support.dry_run_engines import TOO_LARGE, Bump, Dump, DurableNumbers, Put, Unguarded
+from tests.support.dry_run_engines import TOO_LARGE, Bump, Dump, DurableNumbers, Numbers, Put, Unguarded
 
 COMMANDS = [Put({"a": 1}), Put({"b": 2}), Put({"{t}c": 1, "{t}d": TOO_LARGE}), Bump("a")]
 
@@ -52,6 +52,21 @@ def test_a_dry_run_whose_savepoint_a_failure_destroys_is_named():
 
     with pytest.raises(AssertionError, match=r"`dry_run` fails.*no such savepoint"):
         check_numbers(ByTrial, COMMANDS)
+
+
+def test_a_commit_in_a_handler_is_named():
+    class Committing(Numbers):
+        def bump(self, command):
+            with self.db:
+                return super().bump(command)
+
+        def commit(self):
+            self.db.commit()
+
+        trial = StorageEngine.trial
+
+    with pytest.raises(AssertionError, match="a handler must not commit"):
+        check_numbers(Committing, COMMANDS)
 
 
 class Nested(StorageEngine, DryRunFirst):
