@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication.errors import DiskFailed, DiskFull
 
-HIDDEN: Final = "(the message needs the role read without a prefix)"
+HIDDEN: Final = "(aegis status shows the message; with users, that needs the role read without a prefix)"
 
 
 class _Redactable(str):

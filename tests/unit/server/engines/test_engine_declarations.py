@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.storage_engine import Command, Query, StorageEngine, TransactionalEngine, handles
+from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, TransactionalEngine, handles
 from tests.support.storage_engines import Add, Count, Tally
 
 
@@ -29,6 +29,10 @@ class Locate(Query[list[Path]], tag=3): ...
 
 class Load(Command[None], tag=3):
     path: Path
+
+
+class Untyped(Command[None], tag=3):
+    name: ShardKey
 
 
 class Undefined(Query["Absent"], tag=3): ...
@@ -65,6 +69,7 @@ MISTAKES = {
     "omit tag=False": tally(one=handler(Untagged)),
     "the result of Locate: .*Path.* can't be sent": tally(one=handler(Locate)),
     "the fields of Load: .*Path.* can't be sent": tally(one=handler(Load)),
+    "the fields of Untyped: give each ShardKey one type": tally(one=handler(Untyped)),
     "the result of Undefined: name 'Absent' is not defined": tally(one=handler(Undefined)),
     "Awaiting.add is async": Awaiting,
     "Wrong.add is a generator": tally(add=lambda self, command: (yield)),
