@@ -6,6 +6,7 @@ so generous that missing one means a hang.
 
 import asyncio
 import os
+import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -110,6 +111,17 @@ def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
     yield make
     for cluster in made:
         cluster.kill_all()
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[Path]:
+    """Return a directory on a file system of 200 MiB."""
+    (path := tmp_path / "volume").mkdir()
+    command = ["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", path]
+    if sys.platform != "linux" or subprocess.run(command, capture_output=True, check=False).returncode:
+        pytest.skip("mounting a file system isn't allowed here")
+    yield path
+    subprocess.run(["umount", "--lazy", path], check=True)  # a thread may still be deleting a checkpoint
 
 
 class Load:

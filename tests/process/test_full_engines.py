@@ -1,8 +1,6 @@
 """A storage engine that says which commands add data, on a small volume."""
 
 import shutil
-import subprocess
-import sys
 
 import pytest
 
@@ -34,16 +32,6 @@ class PlainSql(StorageEngine):
     @handles(Select)
     def select(self, query):
         return self.sql.select(query)
-
-
-@pytest.fixture
-def volume(tmp_path):
-    (path := tmp_path / "volume").mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", path]
-    if sys.platform != "linux" or subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("mounting a file system isn't allowed here")
-    yield path
-    subprocess.run(["umount", "--lazy", path], check=True)  # a thread may still be deleting a checkpoint
 
 
 async def fill(db, targets, insert):
