@@ -81,9 +81,7 @@ def test_flush_returns_after_the_commits_in_the_wal_are_flushed(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "shards", [None, pytest.param(16, marks=pytest.mark.xfail(raises=aegis.DiskFull, reason="each WAL keeps 4 MiB"))]
-)
+@pytest.mark.parametrize("shards", [None, 16])
 async def test_a_full_node_refuses_rows_until_some_are_deleted(shards, volume):
     names = []
     async with aegis.open(volume / "data", state_machine=Notes, shards=shards, timeout=HUNG_SECONDS) as db:

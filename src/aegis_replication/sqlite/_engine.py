@@ -19,7 +19,7 @@ _FILE: Final = "engine.db"
 _APPLICATION_ID: Final = 0x41454731  # "AEG1": the node's tables have their first layout
 _SQLITE_MIN: Final = 3, 37  # for pragma table_list
 _LOCK_SECONDS: Final = 60  # for which another program may lock the file
-_SLACK_BYTES: Final = 8 * 2**20  # by which the files may exceed the database
+_WAL_BYTES, _FREED_BYTES = 8 * 2**20, 2**18  # above either, the WAL is emptied. Only that shrinks the database's file
 _WAL_ATTEMPTS, _WAL_WAIT_MS = 10, 100  # in one long attempt, SQLite would wait for a lock that newer queries pass on
 _DIGEST_ROWS, _DIGEST_BYTES = 500, 2**17  # of each table
 _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema = 'main'
@@ -102,20 +102,25 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         try:
             db = self.__idle.pop()
         except IndexError:
-            db = GuardedConnection(self.__path, self.configure, None, _LOCK_SECONDS)
+            db = None
         try:
+            db = db or GuardedConnection(self.__path, self.configure, None, _LOCK_SECONDS)
             return db.serve(handler, request)
+        except sqlite3.OperationalError as error:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_CANTOPEN:
+                raise
+            raise StorageError(f"{error}: raise `ulimit -n`, since each shard needs about 7 open files") from error
         finally:
-            if db.in_transaction:  # a fault has left it in its snapshot
+            if db and db.in_transaction:  # a fault has left it in its snapshot
                 db.disconnect()
-            else:
+            elif db:
                 self.__idle.append(db)
 
     # --- the contract ---
 
     def open(self, directory: Path) -> None:
         """Open or create the database. Raises IncompatibleVersion for an edited `schema`, or another engine's files."""
-        self.__path, self.__slack_bytes = str(directory / _FILE), _SLACK_BYTES
+        self.__path, self.__waits_above = str(directory / _FILE), 1.0
         self.__idle, self.__views = list[GuardedConnection](), set[sqlite3.Connection]()
         foreign = IncompatibleVersion(
             f"{directory} holds the files of another engine, or of a later release: start the node with that one. To "
@@ -134,8 +139,9 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
                 raise foreign
             self.__require_same_schema()
             db.own("pragma synchronous = normal")
-            db.own(f"pragma journal_size_limit = {_SLACK_BYTES // 2}")
+            db.own(f"pragma journal_size_limit = {_WAL_BYTES // 2}")
             [(self.__page_bytes,)] = db.own("pragma page_size")
+            self.__peak_bytes = os.stat(self.__path).st_size  # of the data, since the WAL was last emptied
         except BaseException:
             db.disconnect()
             raise
@@ -188,23 +194,24 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
             raise StorageError(f"another program has locked {self.__path} for {_LOCK_SECONDS} s: {cure}") from error
 
     def commit(self) -> None:
-        """Commit a batch, and empty the WAL if the files exceed the data by 8 MiB."""
+        """Commit a batch. Empty the WAL if it exceeds 8 MiB, or if that returns 256 KiB of deleted rows to the disk."""
         self.__writer.own("commit")
-        [(pages,)] = self.__writer.own("pragma page_count")
-        slack = os.stat(self.__path).st_size + os.stat(f"{self.__path}-wal").st_size - pages * self.__page_bytes
-        if slack <= _SLACK_BYTES:
-            self.__slack_bytes = _SLACK_BYTES
-        elif slack > self.__slack_bytes and not self.__views:
-            # After a failure, the limit doubles, so that a long query doesn't delay every commit.
-            self.__slack_bytes = _SLACK_BYTES if self.__empty_wal() else 2 * slack
+        size_bytes = self.__writer.own("pragma page_count")[0][0] * self.__page_bytes
+        self.__peak_bytes = max(self.__peak_bytes, size_bytes)
+        need = max(os.stat(f"{self.__path}-wal").st_size / _WAL_BYTES, (self.__peak_bytes - size_bytes) / _FREED_BYTES)
+        if need > 1 and not self.__views:
+            if self.__empty_wal(waits := need > self.__waits_above):
+                self.__waits_above, self.__peak_bytes = 1.0, size_bytes
+            elif waits:  # a long query must not delay every commit
+                self.__waits_above = 2 * need
 
-    def __empty_wal(self) -> bool:
-        """Empty the WAL, which also shrinks the database. Return False if queries or a full disk prevent it."""
-        db = self.__writer
-        db.own(f"pragma busy_timeout = {_WAL_WAIT_MS}")
+    def __empty_wal(self, waits: bool) -> bool:
+        """Empty the WAL, and return False if queries or a full disk prevent it. It `waits` for queries, if asked."""
+        db, attempts = self.__writer, range(_WAL_ATTEMPTS if waits else 1)
+        db.own(f"pragma busy_timeout = {_WAL_WAIT_MS * waits}")
         try:
             with suppress(sqlite3.OperationalError):  # the WAL keeps every commit
-                return not all(db.own("pragma wal_checkpoint(truncate)")[0][0] for _ in range(_WAL_ATTEMPTS))
+                return not all(db.own("pragma wal_checkpoint(truncate)")[0][0] for _ in attempts)
             return False
         finally:
             db.own(f"pragma busy_timeout = {round(1000 * _LOCK_SECONDS)}")

@@ -92,3 +92,18 @@ async def test_a_lock_of_another_program_stops_the_node_with_its_cause_and_loses
         assert f"another program has locked {path} for 0.05 s: close that program" in str(node.failure)
         await db.call(Write("after"))
         assert await db.query(Names()) == ["before", "after"]
+
+
+async def test_a_query_that_cannot_open_the_database_names_the_limit_of_open_files(tmp_path, monkeypatch):
+    connect = _engine.GuardedConnection
+
+    def connect_writers_only(path, configure, clock, seconds):
+        return connect(path if clock else str(tmp_path / "absent" / "engine.db"), configure, clock, seconds)
+
+    async with aegis.open(state_machine=Notes, timeout=30) as db:
+        with monkeypatch.context() as patch:
+            patch.setattr(_engine, "GuardedConnection", connect_writers_only)
+            with pytest.raises(aegis.AegisError, match="unable to open database file: raise `ulimit -n`"):
+                await db.query(Names())
+
+        assert await db.query(Names()) == []
