@@ -15,6 +15,7 @@ from aegis_replication import sync
 from tests.support import variants
 from tests.support.free_ports import addresses
 from tests.support.shared_nodes import no_node_left
+from tests.support.sqlite_votes import Votes
 from tests.support.waiting import HUNG_SECONDS
 
 pytestmark = pytest.mark.tcp_only  # the run over gRPC imports the server into every process
@@ -133,6 +134,24 @@ def test_sharing_a_directory_with_classes_imports_only_their_runner(program: str
     loaded = forbidden_imports("import shop" + program.format(opening=opening, kind="Database"), folder)
 
     assert [name for name in loaded if not name.startswith(ALLOWED_WITH_CLASSES)] == []
+
+
+def test_calling_an_engine_on_sqlite_imports_no_sqlite(folder: Path) -> None:
+    [listen] = addresses(1)
+    program = f"""
+        import sys
+        from aegis_replication import sync
+        from aegis_replication.storage_engine import Command
+
+        class Vote(Command[int], tag=1):
+            name: str
+
+        with sync.connect({listen!r}, timeout={HUNG_SECONDS}) as db:
+            print(db.call(Vote("tea")), [name for name in sys.modules if "sqlite" in name])
+    """
+
+    with sync.open(listen=listen, state_machine=Votes):
+        assert run(program, folder) == "1 []\n"
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
 from tests.process import launch_node
 from tests.process.copies import ORIGINAL
+from tests.support import sqlite_votes
 from tests.support.waiting import start_all, until
 
 HUNG_SECONDS = 60.0
@@ -462,3 +463,19 @@ def test_running_demo_can_be_controlled_from_a_second_terminal(tmp_path):
     assert code == 0
     assert not list(tmp_path.glob("aegis-demo-*"))
     assert run_aegis("status", **{**reach, "AEGIS_TIMEOUT": "1"}).returncode == exit_codes.UNHEALTHY
+
+
+@pytest.mark.long
+def test_demo_runs_an_engine_on_sqlite_with_shards(tmp_path):
+    own, votes = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}, sqlite_votes.__file__
+    words = "demo", "--nodes", "1", "--shards", "2", "--state-machine", f"{votes}:Votes", "-o", "jsonl"
+    with subprocess.Popen(
+        [sys.executable, "-m", "aegis_replication.cli.main", *words], env=os.environ | own, stdout=subprocess.PIPE
+    ) as demo:
+        try:
+            reach = {"AEGIS_ENDPOINTS": json.loads(demo.stdout.readline())["clients"], "AEGIS_TIMEOUT": "60"}
+
+            assert run_aegis("call", f"{votes}:Vote", '{"name": "tea"}', **reach).stdout == b"1\n"
+            assert run_aegis("query", f"{votes}:Count", '{"name": "tea"}', **reach).stdout == b"1\n"
+        finally:
+            demo.send_signal(signal.SIGINT)

@@ -3,6 +3,7 @@
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.crdt import GCounter, LWWMap, ORMap, ORSet, PNCounter, Text
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import StorageEngine, handles
 from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec
 
@@ -113,6 +114,15 @@ class Orders(StorageEngine):
     @handles(Find)  # wrong
     async def is_async(self, query: Find) -> None:
         pass
+
+
+class StoredOrders(SQLiteEngine):
+    schema = ("create table a (x)", "create table b (x)")  # wrong
+
+    @handles(Cancel)
+    def cancel(self, command: Cancel) -> int:
+        self.db.execute("delete from a where x = ?", command.number)  # wrong
+        return self.db.execute("delete from b")  # wrong
 
 
 async def engines(db: aegis.Client) -> str:

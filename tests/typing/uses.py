@@ -2,6 +2,7 @@
 
 # pyright: strict
 
+import sqlite3
 from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
@@ -10,6 +11,7 @@ from typing import Any, NewType, assert_type
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.crdt import Bag, GCounter, LWWMap, MinRegister, ORMap, ORSet, PNCounter, Text
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import StorageEngine, handles
 from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec, Warehouse
 
@@ -123,6 +125,25 @@ class Orders(StorageEngine):
 class NoOrders(Orders):
     def find(self, query: Find) -> Order | None:
         return None
+
+
+class StoredOrders(SQLiteEngine):
+    kind = "orders"
+    schema = "create table orders (number integer primary key, item text)"
+
+    def configure(self, db: sqlite3.Connection) -> None:
+        db.row_factory = sqlite3.Row
+
+    @handles(Cancel)
+    def cancel(self, command: Cancel) -> int:
+        with self.db as db:
+            assert_type(db, sqlite3.Connection)
+            return db.execute("delete from orders where number = ?", [command.number]).rowcount
+
+
+async def on_sqlite() -> None:
+    async with aegis.LocalCluster(3, state_machine=StoredOrders, shards=4):
+        assert_type(StoredOrders().cancel(Cancel(1)), int)  # no method is abstract
 
 
 async def engines(db: aegis.Client, blocking: sync.Client, node: aegis.RaftNode, engine: Orders) -> None:

@@ -4,6 +4,7 @@ import io
 import json
 import sys
 from collections import ChainMap, Counter
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -15,6 +16,7 @@ from aegis_replication.errors import CommandFailed, OutcomeUnknown, PartlyApplie
 from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, handles
 from aegis_replication.transport.certificates import Authority
 from tests.support.free_ports import addresses
+from tests.support.sqlite_votes import Votes
 
 
 class Add(Command[int], frozen=True):
@@ -83,7 +85,7 @@ def serve(aegis, monkeypatch, tmp_path, small_segments):
     [address] = addresses(1)
     monkeypatch.setenv("AEGIS_ENDPOINTS", address)
     monkeypatch.setenv("AEGIS_TIMEOUT", "60")
-    return lambda **options: sync.open(tmp_path / "data", listen=address, state_machine=Counts, timeout=60, **options)
+    return partial(sync.open, tmp_path / "data", listen=address, state_machine=Counts, timeout=60)
 
 
 @pytest.fixture
@@ -136,6 +138,16 @@ def test_refusal_has_its_own_exit_code(aegis, serve):
         assert aegis("call", ADD, ONE) == (exit_codes.REFUSED, "", "aegis: Paused: come back later\n")
 
 
+def test_engine_on_sqlite_answers_with_rows_and_refuses_by_its_constraints(aegis, serve):
+    vote, ranking = (f"{Votes.__module__}:{name}" for name in ("Vote", "Ranking"))
+    with serve(state_machine=Votes):
+        assert aegis("call", vote, '{"name": "tea"}').json == 1
+        refused = aegis("call", vote, '{"name": "tea", "count": -2}')
+
+        assert (refused.code, "IntegrityError: CHECK" in refused.err) == (exit_codes.REFUSED, True)
+        assert aegis("query", ranking).json == [["tea", 1]]
+
+
 def test_applied_command_succeeds_although_json_cannot_hold_its_result(aegis, serve):
     with serve():
         ran = aegis("call", GRID)
@@ -158,11 +170,11 @@ def test_resending_the_output_of_a_partial_batch_applies_each_item_once(aegis, s
     with serve(shards=3):
         aegis("call", PAUSE, "--all")
         aegis("call", PAUSE, '{"is_paused": false}', "--key", "a")
-        partial = aegis("call", ADD, json.dumps({"counts": counts}), "--batch")
-        assert (partial.code, partial.err.count("not applied: Paused")) == (exit_codes.PARTLY_APPLIED, 2)
+        batch = aegis("call", ADD, json.dumps({"counts": counts}), "--batch")
+        assert (batch.code, batch.err.count("not applied: Paused")) == (exit_codes.PARTLY_APPLIED, 2)
         aegis("call", PAUSE, '{"is_paused": false}', "--all")
 
-        aegis("call", ADD, partial.out, "--batch")
+        aegis("call", ADD, batch.out, "--batch")
 
         assert ChainMap(*aegis("query", READ, json.dumps({"names": [*counts]}), "--batch").json) == counts
 

@@ -1,0 +1,121 @@
+"""Each habit of SQLite's users is harmless or loud in an SQLiteEngine, on three nodes, with and without shards."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import Any, NamedTuple
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.storage_engine import Query
+from tests.support.sqlite_clusters import (
+    Scripted,
+    _engines_in_virtual_time,  # noqa: F401
+    alarm,
+    command,
+    compare_often,
+    in_virtual_time,
+    query,
+    running,
+    tables_in,
+    until,
+)
+from tests.support.sqlite_habits import DIVERGING, HARMLESS, REFUSED, SCHEMA
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
+
+pytestmark = pytest.mark.parametrize("shards", [None, 2], ids=["plain", "shards"])
+
+KEY = "key"
+APPLY_SECONDS = 0.2  # of virtual time, in which the followers learn of a commit and apply it
+NO_ADVICE = pytest.mark.xfail(reason="SQLite's message has no advice", raises=AssertionError)
+
+
+class Outcome(NamedTuple):
+    error: aegis.AegisError | None
+    before: dict[str, Any]  # the tables of one replica
+    after: list[dict[str, Any]]  # those of each replica
+    queried: list[Any]  # the values of the table t
+
+
+@asynccontextmanager
+async def careless(shards):
+    """Yield a cluster, its client, and a function that returns the tables of each replica that holds KEY."""
+    files = {}
+
+    class Careless(Scripted):
+        schema = SCHEMA
+
+        def open(self, directory):
+            super().open(directory)
+            if self.replica.owns(KEY):
+                files[self.replica.node] = directory / "engine.db"
+
+    async def read_replicas():
+        await asyncio.sleep(APPLY_SECONDS)
+        return [tables_in(path) for path in files.values()]
+
+    async with running(Careless, 3, shards=shards) as (cluster, db):
+        yield cluster, db, read_replicas
+
+
+@cache
+@in_virtual_time
+async def outcomes(shards):
+    """Return the outcome of each habit. They share a cluster, because starting one costs more than several habits."""
+    found = {}
+    async with careless(shards) as (cluster, db, read_replicas):
+        after = await read_replicas()
+        for name, (request, *_) in (HARMLESS | REFUSED).items():
+            await db.call(command("delete from t"), key=KEY)
+            before, error = after[0] | {"t": []}, None
+            try:
+                await (db.query if isinstance(request, Query) else db.call)(request, key=KEY)
+            except aegis.AegisError as raised:
+                error = raised
+            await db.call(command("select 1"), key=KEY)  # it would commit what the habit has left pending
+            queried = [value for (value,) in await db.query(query("select v from t"), key=KEY)]
+            found[name] = Outcome(error, before, after := await read_replicas(), queried)
+            assert not alarm(cluster), name
+    return found
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_harmless_habit_leaves_what_its_author_meant_on_all_replicas(name, shards):
+    error, _, after, queried = outcomes(shards)[name]
+
+    assert error is None
+    assert after == [after[0]] * 3
+    assert queried == [value for (value,) in after[0]["t"]] == [*HARMLESS[name].values]
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_refused_habit_changes_no_replica(name, shards):
+    error, before, after, queried = outcomes(shards)[name]
+
+    assert type(error) is REFUSED[name].error
+    assert (after, queried) == ([before] * 3, [])
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=NO_ADVICE) if name in ("VACUUM", "a number that is too large") else name
+        for name in REFUSED
+    ],
+)
+def test_refused_habit_is_told_what_to_write_instead(name, shards):
+    assert REFUSED[name].advice in str(outcomes(shards)[name].error)
+
+
+@pytest.mark.parametrize("name", DIVERGING)
+@in_virtual_time
+async def test_value_that_differs_between_replicas_is_reported(name, shards, monkeypatch):
+    compare_often(monkeypatch)
+    async with careless(shards) as (cluster, db, _):
+        await db.call(DIVERGING[name], key=KEY)
+
+        await until(lambda: alarm(cluster))
+
+        assert "the states of n1, n2, n3 differ" in alarm(cluster)
