@@ -2,8 +2,6 @@
 
 from contextlib import closing
 
-import pytest
-
 from aegis_replication import sync
 from aegis_replication.testing import check_machine
 from tests.support.sqlite_votes import Count, Ranking, SplittableVotes, Vote, Votes

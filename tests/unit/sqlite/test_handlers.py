@@ -93,6 +93,7 @@ async def test_replica_stops_instead_of_skipping_a_statement_whose_local_error_i
 
         await until(lambda: "n3" not in cluster.nodes)
         assert "node=n3: stopped after a failure" in caplog.text
+        assert "conflict" not in caplog.text  # SQLite has rolled back, as after one, but the handler is right
         assert await db.query(ROWS) == [[1]]
 
 

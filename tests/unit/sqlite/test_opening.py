@@ -21,7 +21,7 @@ from tests.support.storage_engines import SqliteTally
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 EDITED = scripted(schema="create table t (v unique, w)")
-MISSPELLED = scripted(schema="create tabel t (v)")
+MISSPELLED = scripted(schema="create tables t (v)")
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +73,7 @@ async def test_open_of_a_subclass_cannot_use_the_connection():
 @pytest.mark.parametrize(
     ("schema", "cause"),
     [
-        ("create tabel t (v)", 'near "tabel": syntax error'),
+        ("create tables t (v)", 'near "tables": syntax error'),
         ("begin; create table t (v); commit", "omit BEGIN"),
         ("create table t as select random()", "random.. differs between replicas"),
         ("create table t as select current_timestamp", "insert such rows with a command"),
