@@ -29,7 +29,6 @@ pytestmark = pytest.mark.parametrize("shards", [None, 2], ids=["plain", "shards"
 
 KEY = "key"
 APPLY_SECONDS = 0.2  # of virtual time, in which the followers learn of a commit and apply it
-NO_ADVICE = pytest.mark.xfail(reason="SQLite's message has no advice", raises=AssertionError)
 
 
 class Outcome(NamedTuple):
@@ -98,13 +97,7 @@ def test_refused_habit_changes_no_replica(name, shards):
     assert (after, queried) == ([before] * 3, [])
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=NO_ADVICE) if name in ("VACUUM", "a number that is too large") else name
-        for name in REFUSED
-    ],
-)
+@pytest.mark.parametrize("name", REFUSED)
 def test_refused_habit_is_told_what_to_write_instead(name, shards):
     assert REFUSED[name].advice in str(outcomes(shards)[name].error)
 
