@@ -62,7 +62,7 @@ def scripted(**members):
 
 
 def in_virtual_time(test):
-    """Run an async test in virtual time. Its module imports the fixture below, and that of virtual_nodes.py."""
+    """Run an async test in virtual time. Its module imports the fixture below, and those of the two clocks."""
     return wraps(test)(lambda *arguments, **fixtures: run(test(*arguments, **fixtures)))
 
 

@@ -19,6 +19,7 @@ from tests.support.sqlite_clusters import (
     until,
 )
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
 SCHEMA = """
     create table t (v);

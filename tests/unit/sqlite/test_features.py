@@ -16,6 +16,7 @@ from tests.support.sqlite_clusters import (
 )
 from tests.support.sqlite_votes import Count, Ranking, SplittableVotes, Vote, Votes
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
 NAMES = [*"abcdefghijkl"]
 
