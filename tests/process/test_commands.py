@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -479,3 +480,14 @@ def test_demo_runs_an_engine_on_sqlite_with_shards(tmp_path):
             assert run_aegis("query", f"{votes}:Count", '{"name": "tea"}', **reach).stdout == b"1\n"
         finally:
             demo.send_signal(signal.SIGINT)
+
+
+@pytest.mark.long
+def test_demo_says_why_its_shards_cannot_open(tmp_path):
+    (tmp_path / "typo.py").write_text(Path(sqlite_votes.__file__).read_text().replace("create table", "create tables"))
+    own = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}
+
+    ran = run_aegis("demo", "--nodes", "1", "--shards", "2", "--state-machine", f"{tmp_path / 'typo.py'}:Votes", **own)
+
+    assert ran.returncode != exit_codes.OK
+    assert re.search(rb"^aegis: shard \d has stopped .*Votes.schema fails", ran.stderr)

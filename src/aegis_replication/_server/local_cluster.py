@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+from collections import Counter
 from collections.abc import Iterable
 from itertools import combinations, product
 from pathlib import Path
@@ -227,7 +228,7 @@ class LocalCluster:
         return max((len(each.catalog.placements) for each in engines if isinstance(each, ShardedEngine)), default=None)
 
     async def _wait_shard_leaders(self, seconds: float) -> None:
-        """Wait until each shard has a leader, if there are shards. Raises Unavailable after `seconds`."""
+        """Wait until each shard has a leader. Raises Unavailable after `seconds`, or if all its replicas halt."""
         try:
             async with asyncio.timeout(seconds):
                 while (count := self._shard_count()) is not None:
@@ -235,7 +236,13 @@ class LocalCluster:
                     replicas = [each for node in self.nodes.values() for each in node.engine.replicas.values()]
                     if 0 < count == len({each.group for each in replicas if each.raft.is_leader} - {CATALOG_GROUP}):
                         return
-                    await self._nodes_changed.wait()
+                    halted = Counter(each.group for each in replicas if each.halted)
+                    for each in replicas:
+                        if each.halted and halted[each.group] >= len(each.raft.configuration.members) > 0:
+                            raise Unavailable(f"shard {each.group} {each.halted}")
+                    with contextlib.suppress(TimeoutError):  # no event announces a halt
+                        async with asyncio.timeout(0.1):
+                            await self._nodes_changed.wait()
         except TimeoutError:
             raise Unavailable(f"not all shards have a leader after {seconds:g} s: see the log 'aegis.node'") from None
 

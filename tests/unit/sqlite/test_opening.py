@@ -80,9 +80,7 @@ async def test_open_of_a_subclass_cannot_use_the_connection():
         ("create table t as select current_timestamp", "insert such rows with a command"),
         ("create table t (v references t deferrable initially deferred)", "omit INITIALLY DEFERRED"),
         ("create table aegis_users (v)", "belong to the node"),
-        pytest.param(
-            ["create table t (v)"], "string", marks=pytest.mark.xfail(reason="the error is about a bound parameter")
-        ),
+        (["create table t (v)"], "one string"),
     ],
 )
 @in_virtual_time
@@ -147,7 +145,6 @@ async def test_log_says_why_a_shard_cannot_open(earlier, engine, cause, tmp_path
     assert cause in caplog.text
 
 
-@pytest.mark.xfail(reason="LocalCluster waits for the shards' leaders, and then refers to the log")
 @WITH_SHARDS
 @in_virtual_time
 async def test_local_cluster_says_why_a_shard_cannot_open(earlier, engine, cause, tmp_path):

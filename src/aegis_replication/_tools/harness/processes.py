@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -297,7 +297,20 @@ class LocalProcesses:
                 break
         self.wait_leader()
         if self.sharding:
+            self._wait_first_shard()
             self.wait_at_rest()
+
+    def _wait_first_shard(self) -> None:
+        """Wait until some shard has a leader. Raises Unavailable if all replicas of one halt before that."""
+        for _ in _poll_until_timeout(_STARTUP_SECONDS, pause=0.1):
+            halted = Counter[str]()
+            for report in self.reports(self.nodes).values():
+                for group, replica in report.groups.items():
+                    if replica.is_leader and replica is not report.home:
+                        return
+                    halted[group] += replica.repair.startswith("has stopped applying")
+                    if halted[group] >= len(replica.voters) > 0:
+                        raise Unavailable(f"shard {group} {replica.repair}")
 
     def status(
         self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0
