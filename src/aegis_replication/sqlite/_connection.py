@@ -2,6 +2,7 @@
 
 import re
 import sqlite3
+import tempfile
 from collections.abc import Callable
 from datetime import datetime
 from functools import lru_cache, partial
@@ -136,8 +137,12 @@ class GuardedConnection(sqlite3.Connection):
     def _prepare(self, configure: Callable[[Self], None], clock: Callable[[], datetime | None] | None) -> None:
         """Install the guards, and call `configure`, which can't write."""
         # Some builds default to another secure_delete, with which deleting needs as much room as the deleted rows.
-        for setting in "foreign_keys = on", "fullfsync = on", "temp_store = memory", "secure_delete = fast":
+        for setting in "foreign_keys = on", "fullfsync = on", "secure_delete = fast":
             self.own(f"pragma {setting}")
+        try:
+            tempfile.gettempdir()
+        except FileNotFoundError:  # as in a read-only container. Large sorts and savepoints would fail
+            self.own("pragma temp_store = memory")
         if clock:
             self.own("create temp table node_rowid (unused)")
             self._replace_functions(clock)

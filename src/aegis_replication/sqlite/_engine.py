@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from threading import get_ident
+from threading import Lock, get_ident
 from typing import Any, Final
 
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, StorageError
@@ -25,6 +25,8 @@ _DIGEST_ROWS, _DIGEST_BYTES = 500, 2**17  # of each table
 _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema = 'main'
     and (type = 'table' or type = 'shadow' and name glob '*_content')
     and name not glob 'sqlite_*' and name not glob 'aegis_*' order by name"""
+
+_copying: Final = Lock()  # a backup copies all shards, whose threads would together take every core from the commands
 
 
 class SQLiteEngine(TransactionalEngine, DryRunFirst):
@@ -46,7 +48,10 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     def db(self) -> sqlite3.Connection:
         """The connection of the running handler. `with self.db:` is a savepoint, and `commit()` does nothing."""
         if (db := running.get(get_ident())) is None:
-            raise RuntimeError("only handlers can use self.db: put tables in `schema`, and functions in `configure`")
+            raise RuntimeError(
+                "only handlers can use self.db: put tables in `schema`, and functions in `configure`. Test handlers "
+                "through `aegis.open` or `check_machine`, and don't use it in `check` or in another thread"
+            )
         return db
 
     def configure(self, db: sqlite3.Connection) -> None:
@@ -70,6 +75,8 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
                 f"{cls.__name__} needs SQLite 3.37 or later, but this Python has {sqlite3.sqlite_version}: upgrade "
                 "SQLite, or use a Python that includes its own"
             )
+        if not isinstance(self.schema, str):
+            raise InvalidArgument(f"{cls.__name__}.schema must be one string: separate its statements with semicolons")
         for name, member in inspect.getmembers_static(cls):
             if isinstance(member, cached_property) or hasattr(type(member), "cache_clear"):
                 raise InvalidArgument(f"{cls.__name__}.{name} is cached, which no rollback would undo: omit the cache")
@@ -256,13 +263,14 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         view = sqlite3.connect(self.__path, timeout=_LOCK_SECONDS, check_same_thread=False)
         view.executescript("begin; select count(*) from sqlite_schema")  # only a read fixes the view
         self.__views.add(view)
+        path = directory / _FILE
 
         def copy() -> None:
-            """Copy the view, and release it."""
+            """Copy the view, and release it. Small flushed steps keep the log's flushes from waiting for it."""
             try:
-                with closing(view), closing(sqlite3.connect(directory / _FILE)) as target:
-                    target.execute("pragma synchronous = off")  # the node flushes what it keeps
-                    view.backup(target)
+                with closing(view), _copying, path.open("xb") as file, closing(sqlite3.connect(path)) as target:
+                    target.executescript("pragma synchronous = off; pragma journal_mode = off; pragma cache_size = 64")
+                    view.backup(target, pages=256, progress=lambda *_: os.fsync(file))
             finally:
                 self.__views.discard(view)
 
