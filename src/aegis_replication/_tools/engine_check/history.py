@@ -119,7 +119,8 @@ class History:
         difference = self.difference(driver.ask(self.queries), position)
         require(not difference, f"{when}, {difference}")
         if self.compares_digests:
-            require(driver.engine.digest() == self.digests[position], f"{when}, only the digests differ")
+            cause = "unless `digest` is wrong, that command or an earlier one isn't deterministic"
+            require(driver.engine.digest() == self.digests[position], f"{when}, only the digests differ: {cause}")
 
     def difference(self, answers: Sequence[Outcome], position: int) -> str:
         """Describe the first answer that differs from that at `position`, or return ""."""
