@@ -12,7 +12,7 @@ from tests.golden.make_sqlite_engine import COUNT, Add, Alter, Digest, Samples
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
-DIGEST = bytes.fromhex("7a44f464a6bf490e473cb794acf74da6f44270bdd1f03a6f73be880a84150b30")
+DIGEST = "44cbfd3b69d993d638327cdafec40965e7b42bd7a5fdbfe8f90804fb5317d3df"
 """Replicas compare their digests across releases and versions of SQLite, so a change needs a `comparable_format`."""
 
 LAYOUT = """select application_id, auto_vacuum, journal_mode, t.name, t.wr, c.name, c.pk
@@ -29,7 +29,7 @@ async def test_the_engine_continues_from_stored_files_with_their_digest(is_backu
         await aegis.restore(tmp_path / "data.backup", tmp_path / "restored", cluster="new")
 
     async with aegis.open(tmp_path / ("restored" if is_backup else "data"), state_machine=Samples) as db:
-        assert await db.query(Digest()) == DIGEST
+        assert (await db.query(Digest())).hex() == DIGEST
         assert await db.call(Add()) == COUNT + 1
 
 
@@ -37,7 +37,7 @@ async def test_the_same_commands_make_the_stored_digest_and_the_documented_layou
     async with aegis.open(tmp_path, state_machine=Samples) as db:
         for command in *[Add()] * (COUNT - 1), Alter(), Add():
             await db.call(command)
-        assert await db.query(Digest()) == DIGEST
+        assert (await db.query(Digest())).hex() == DIGEST
 
     with closing(sqlite3.connect(tmp_path / "machines/1/engine-state/engine.db")) as file:
         assert file.execute(LAYOUT).fetchall() == [

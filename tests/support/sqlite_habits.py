@@ -117,7 +117,6 @@ HARMLESS = {
     "pragma table_info": Harmless(
         does("insert into t select count(*) from pragma_table_info('t')", "pragma table_info(t)")
     ),
-    "ANALYZE": Harmless(does(ONE, "analyze")),
     "FTS5": Harmless(
         does(
             "insert into docs values ('green tea')",
@@ -177,6 +176,7 @@ REFUSED = {
     "ATTACH": Refused(does(ONE, "attach ':memory:' as other"), "use an ordinary table"),
     "a temporary table": Refused(does(ONE, "create temp table if not exists s (v)"), "use an ordinary table, or WITH"),
     "VACUUM": Refused(does(ONE, "vacuum"), "omit VACUUM"),
+    "ANALYZE": Refused(does(ONE, "analyze"), "choose an index with INDEXED BY"),
     "rebuilding a parent table": Refused(
         does(
             "create table p2 (id integer primary key)",

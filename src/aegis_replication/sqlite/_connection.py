@@ -29,11 +29,18 @@ _SETUP: Final = (
 )
 # A full-text index reads data_version and page_size by itself.
 _PRAGMAS: Final = re.compile(r"((table|index|foreign_key)_\w+|user_version|\w+_check)=.*|(data_version|page_size)=")
-_DEFERRED: Final = re.compile(r"\binitially\s+deferred\b", re.IGNORECASE)
+_DEFERRED: Final = re.compile(r"\binitially(\s|--.*\n|/\*[^*]*\*/)+deferred\b", re.IGNORECASE)
 _ERRORS_OF_ALL_REPLICAS: Final = {
     getattr(sqlite3, f"SQLITE_{name}") for name in ("ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "LOCKED")
 }
-_ROW_CHANGES: Final = sqlite3.SQLITE_DELETE, sqlite3.SQLITE_UPDATE
+_CASCADING_CHILDREN: Final = """select t.name from sqlite_schema t, pragma_foreign_key_list(t.name) k
+    where t.type = 'table' and k."table" = ? collate nocase and k.on_delete not in ('NO ACTION', 'RESTRICT')"""
+_ADVICE: Final = {  # by a part of SQLite's message
+    "non-deterministic functions": "date functions count as such, so store their result in a column",
+    "cannot VACUUM": "omit VACUUM, because the file shrinks by itself",
+    "statements in progress": "read the rows of RETURNING with fetchall() before another handler or `with self.db:`",
+    "abort due to ROLLBACK": "after a change of the tables, read rows with fetchall() before `with self.db:`",
+}
 _CURSORS_MAX: Final = 10_000  # after which the references to deleted ones are dropped
 _ENDED: Final = "a conflict has ended the transaction of all commands: replace ROLLBACK with ABORT"
 
@@ -127,6 +134,7 @@ class GuardedConnection(sqlite3.Connection):
         self._own, self._cursors = sqlite3.Cursor(self), list[ref[sqlite3.Cursor]]()
         self._calendar = sqlite3.connect(":memory:", check_same_thread=False) if clock else None
         self._is_own, self._is_configured, self._is_read_only = False, False, True
+        self.has_changed_schema = False  # or has tried to, since the engine reset this
         self._sql = self._reason = self._dropped = ""  # of a handler's current statement
         try:
             self._prepare(configure, clock)
@@ -144,7 +152,7 @@ class GuardedConnection(sqlite3.Connection):
         except FileNotFoundError:  # as in a read-only container. Large sorts and savepoints would fail
             self.own("pragma temp_store = memory")
         if clock:
-            self.own("create temp table node_rowid (unused)")
+            self.own("create temp table aegis_rowid (unused)")
             self._replace_functions(clock)
         self.own("pragma query_only = on")
         super().set_authorizer(self._authorize)
@@ -160,7 +168,7 @@ class GuardedConnection(sqlite3.Connection):
         compute = lru_cache(16, typed=True)(self._compute_date)
         for name, arity in self.own("select name, narg from pragma_function_list"):
             if name in _DATES or name in _CLOCKS:  # not declared deterministic, or an index could hold 'now'
-                self.create_function(name, arity, partial(lambda name, *values: compute(name, clock(), *values), name))
+                self.create_function(name, arity, lambda *values, name=name: compute(name, clock(), *values))
         for (name, arity), advice in _VARYING.items():
             self.create_function(name, arity, partial(self._refuse, f"{name}() differs between replicas: {advice}"))
 
@@ -178,7 +186,7 @@ class GuardedConnection(sqlite3.Connection):
         """Return the result of a request's handler. It runs in a savepoint, and leaves nothing but its rows."""
         own, thread, kind, self.fault = self._own, get_ident(), None, None
         if own.lastrowid and self._calendar:  # it would show dry runs and restarts, and only an insert resets it
-            own.execute("replace into node_rowid (rowid) values (0)")
+            own.execute("replace into aegis_rowid (rowid) values (0)")
         own.execute("savepoint aegis_block")
         running[thread] = self
         try:
@@ -211,7 +219,7 @@ class GuardedConnection(sqlite3.Connection):
         self, sql: str, parameters: Any = (), /, _cursor: Any = None, _run: Any = sqlite3.Cursor.execute
     ) -> Any:
         """Run one statement. Every statement of a handler passes through this method."""
-        if self.fault or not self.in_transaction:
+        if self.fault or not self.in_transaction:  # spares a call
             self._require_transaction()
         self._sql, self._reason, self._dropped = sql, "", ""
         try:
@@ -220,6 +228,10 @@ class GuardedConnection(sqlite3.Connection):
             self.raise_explained(error)
         except OverflowError as error:
             raise OverflowError(f"{error}: store a number of more than 64 bits as text") from None
+        if self._dropped and (children := self.own(_CASCADING_CHILDREN, self._dropped)):
+            reason = f"dropping {self._dropped} can change the rows of {children[0][0]}: rebuild or drop that first"
+            self.fault = sqlite3.ProgrammingError(reason)  # it has happened, so the handler must not continue
+            raise self.fault
         if cursor.description:  # a statement without rows has finished
             self._cursors.append(ref(cursor))
             if len(self._cursors) % _CURSORS_MAX == 0:
@@ -241,7 +253,10 @@ class GuardedConnection(sqlite3.Connection):
 
     def __enter__(self) -> Self:
         self._require_transaction()
-        self._own.execute("savepoint aegis_block")
+        try:
+            self._own.execute("savepoint aegis_block")
+        except (sqlite3.Error, MemoryError) as error:
+            self.raise_explained(error)
         return self
 
     def __exit__(self, kind: object, _error: object, _traceback: object) -> Any:
@@ -253,7 +268,7 @@ class GuardedConnection(sqlite3.Connection):
             self._own.execute("release aegis_block")
         except (sqlite3.Error, MemoryError) as error:
             self.fault = error  # the savepoint would pass for that of the block around it
-            raise
+            self.raise_explained(error)
 
     # --- the guards ---
 
@@ -271,12 +286,11 @@ class GuardedConnection(sqlite3.Connection):
             self._reason = "a query and `configure` can't write: use a command, or `schema` for the first tables"
         elif code not in _ERRORS_OF_ALL_REPLICAS or isinstance(error, MemoryError):
             self.fault, self._reason = error, ""
-        elif str(error).startswith("non-deterministic functions"):
-            self._reason = f"{error}: date functions count as such, so store their result in a column"
-        elif str(error).startswith("cannot VACUUM"):
-            self._reason = "omit VACUUM: the file shrinks by itself when rows are deleted"
-        if self._reason:
-            raise sqlite3.ProgrammingError(self._reason) from None
+        for part in filter(str(error).__contains__, _ADVICE):
+            error.args = (f"{error}: {_ADVICE[part]}",)
+        reason, self._reason = self._reason, ""
+        if reason:
+            raise sqlite3.ProgrammingError(reason) from None
         raise error
 
     def _refuse(self, reason: str, *_: object) -> NoReturn:
@@ -287,12 +301,14 @@ class GuardedConnection(sqlite3.Connection):
     def _authorize(self, action: int, first: str | None, second: str | None, schema: str | None, _: object) -> int:
         """Refuse a handler's statement whose effect no rollback would undo, or which would end the transaction."""
         name = (first or "").lower()
-        if self._is_own or action in (sqlite3.SQLITE_READ, sqlite3.SQLITE_ANALYZE) or name == "node_rowid":
+        if self._is_own or action == sqlite3.SQLITE_READ or name == "aegis_rowid":  # `serve` writes that
             pass
         elif action == sqlite3.SQLITE_TRANSACTION:
             self._refuse(f"omit {first}: each request is already atomic, and `with self.db:` makes a savepoint")
+        elif action == sqlite3.SQLITE_ANALYZE:
+            self._refuse("omit ANALYZE, whose statistics no rollback unloads: choose an index with INDEXED BY")
         elif action == sqlite3.SQLITE_PRAGMA:
-            is_report = second is None and not self._calendar and self._is_configured  # a query may read any setting
+            is_report = second is None and self._is_read_only and self._is_configured  # a query may read any setting
             is_tuning = name == "cache_size" and not self._is_configured
             if not (is_report or is_tuning or _PRAGMAS.fullmatch(f"{name}={second or ''}")):
                 self._refuse(f"omit pragma {name}: the engine chooses the settings, and only queries can read them")
@@ -304,8 +320,8 @@ class GuardedConnection(sqlite3.Connection):
             self._refuse("omit INITIALLY DEFERRED: the constraint would fail after its command, and stop the nodes")
         elif action == sqlite3.SQLITE_DROP_TABLE:
             self._dropped = name
-        elif action in _ROW_CHANGES and self._dropped not in ("", name) and not name.startswith("sqlite_"):
-            self._refuse(f"dropping {self._dropped} would change the rows of {name}: rebuild or drop that first")
+        elif name == "sqlite_master":
+            self.has_changed_schema = True
         return sqlite3.SQLITE_OK
 
     def _compute_date(self, name: str, now: datetime | None, *arguments: Any) -> Any:

@@ -3,10 +3,12 @@
 import hashlib
 import inspect
 import os
+import re
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
+from operator import itemgetter
 from pathlib import Path
 from threading import Lock, get_ident
 from typing import Any, Final
@@ -24,9 +26,13 @@ _WAL_ATTEMPTS, _WAL_WAIT_MS = 10, 100  # in one long attempt, SQLite would wait 
 _DIGEST_ROWS, _DIGEST_BYTES = 500, 2**17  # of each table
 _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema = 'main'
     and (type = 'table' or type = 'shadow' and name glob '*_content')
-    and name not glob 'sqlite_*' and name not glob 'aegis_*' order by name"""
+    and name not glob 'sqlite_*' and name not in ('aegis_metadata', 'aegis_schema') order by name"""
+
+# Computing a virtual column can fail.
+_STORED_COLUMNS: Final = """select printf('"%w"', name), pk from pragma_table_xinfo(?) where hidden != 2 order by cid"""
 
 _copying: Final = Lock()  # a backup copies all shards, whose threads would together take every core from the commands
+_tokens: Final = re.compile(r"'[^']*'|\w+|\S").findall  # of SQL, without its white space
 
 
 class SQLiteEngine(TransactionalEngine, DryRunFirst):
@@ -90,6 +96,14 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
             for kind, name in names.items()
         }
 
+    def _aegis_ends_batch(self) -> bool:
+        """Return whether the batch must end, because it has changed the schema.
+
+        Until the commit, each rollback to a savepoint then aborts open cursors. Batches differ between replicas, so a
+        later command would fail only on some.
+        """
+        return self.__writer.has_changed_schema
+
     def __call(self, method: Callable[..., Any], writes: bool, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method in a savepoint of the running handler, or else as a request of its own."""
         if (db := running.get(get_ident())) is None:
@@ -139,13 +153,13 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         db = GuardedConnection(self.__path, self.configure, lambda: None if is_new else self.now, _LOCK_SECONDS)
         self.__writer = db
         try:
+            db.own("pragma synchronous = normal")
             if not db.own("select 1 from sqlite_schema limit 1"):
                 self.__create()
             is_new = False
             if db.own("pragma application_id") != [(_APPLICATION_ID,)]:
                 raise foreign
             self.__require_same_schema()
-            db.own("pragma synchronous = normal")
             db.own(f"pragma journal_size_limit = {_WAL_BYTES // 2}")
             [(self.__page_bytes,)] = db.own("pragma page_size")
             self.__peak_bytes = os.stat(self.__path).st_size  # of the data, since the WAL was last emptied
@@ -159,7 +173,6 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         for statement in (
             "pragma auto_vacuum = full",
             "pragma journal_mode = wal",
-            "pragma synchronous = normal",
             "begin immediate",
             f"pragma application_id = {_APPLICATION_ID}",
             "create table aegis_metadata (key primary key, value) without rowid",
@@ -177,7 +190,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     def __require_same_schema(self) -> None:
         """Raise IncompatibleVersion unless `schema` is the one that made the file, apart from its white space."""
         [(first,)] = self.__writer.own("select cast(text as blob) from aegis_schema")  # whatever the `text_factory`
-        if first.decode().split() != self.schema.split():
+        if _tokens(first.decode()) != _tokens(self.schema):
             raise IncompatibleVersion(
                 f"{type(self).__name__}.schema was edited. Delete the data of a test cluster. Otherwise, change the "
                 f"tables in a new command, send that with call_all, and restore this schema:\n{first.decode()}"
@@ -193,6 +206,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     def begin(self) -> None:
         """Begin the transaction of a batch. Raises StorageError if another program locks the file for a minute."""
         try:
+            self.__writer.has_changed_schema = False
             self.__writer.own("begin immediate")
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
@@ -285,12 +299,13 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         db.row_factory, db.text_factory = None, partial(str, encoding="utf-8", errors="surrogateescape")
         [(first,)] = db.execute("select text from aegis_schema")
         names = db.execute("select type, name from sqlite_schema where name not glob 'sqlite_*' order by 1, 2")
-        digest = hashlib.sha256(ascii((first.split(), names.fetchall())).encode())
+        digest = hashlib.sha256(ascii((_tokens(first), names.fetchall())).encode())
         for table, lacks_rowid in db.execute(_COMPARED_TABLES).fetchall():
-            key = db.execute("select cid + 1 from pragma_table_xinfo(?) where pk order by pk", [table]).fetchall()
-            order = ", ".join(f"{column} desc" for (column,) in key) if lacks_rowid else "_rowid_ desc"
+            columns = db.execute(_STORED_COLUMNS, [table]).fetchall()
+            key = [name for name, place in sorted(columns, key=itemgetter(1)) if place] if lacks_rowid else ["_rowid_"]
+            selected, order = ", ".join(name for name, _ in columns), ", ".join(f"{name} desc" for name in key)
             quoted, size = table.replace('"', '""'), 0
-            for row in db.execute(f'select * from "{quoted}" order by {order} limit {_DIGEST_ROWS}'):
+            for row in db.execute(f'select {selected} from "{quoted}" order by {order} limit {_DIGEST_ROWS}'):
                 digest.update(text := ascii(row).encode())
                 if (size := size + len(text)) > _DIGEST_BYTES:
                     break

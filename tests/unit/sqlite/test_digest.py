@@ -70,7 +70,7 @@ async def test_digest_covers_the_names_of_the_schema_and_the_last_rows_of_each_t
     [
         ("", "update t set v = 0 where v = 100", 'update "odd ""name" set v = 0 where a = 501'),
         (BLOBS, f"{BLOBS} update t set v = 0 where v = zeroblob(1)"),
-        ("", "analyze"),
+        ("", "alter table t add kind as (json_extract('{' || v, '$.kind'))"),
         (
             "",
             "insert into docs values ('x'); delete from docs where body = 'x'",
@@ -78,7 +78,13 @@ async def test_digest_covers_the_names_of_the_schema_and_the_last_rows_of_each_t
         ),
         ("create table b (x, y)", "create table a (x); alter table a add y; alter table a rename to b"),
     ],
-    ids=["rows before the last 500", "rows beyond 128 KiB", "statistics", "full-text index", "text of a definition"],
+    ids=[
+        "rows before the last 500",
+        "rows beyond 128 KiB",
+        "virtual column",
+        "full-text index",
+        "text of a definition",
+    ],
 )
 @in_virtual_time
 async def test_digest_leaves_out(scripts):

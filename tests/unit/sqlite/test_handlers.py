@@ -171,11 +171,12 @@ async def test_deleting_or_replacing_a_parent_cascades_but_an_upsert_does_not(st
         assert await db.query(query("select count(*) from child")) == [[children]]
 
 
+@pytest.mark.parametrize("gap", ["\n", " /* later */ ", " -- later\n"])
 @in_virtual_time
-async def test_added_column_cannot_have_a_deferred_foreign_key():
+async def test_added_column_cannot_have_a_deferred_foreign_key(gap):
     async with running(scripted(schema=FAMILY)) as (_, db):
         with pytest.raises(aegis.InvalidCommand, match="omit INITIALLY DEFERRED"):
-            await db.call(command("alter table child add other references parent deferrable initially\ndeferred"))
+            await db.call(command(f"alter table child add other references parent deferrable initially{gap}deferred"))
 
 
 @in_virtual_time
@@ -191,6 +192,63 @@ async def test_parent_can_be_rebuilt_together_with_its_child():
         await db.call(command(lambda e: e.db.executescript(rebuild)))
 
         assert await db.query(query("select name from child join parent on parent = id")) == [["old"]]
+
+
+@in_virtual_time
+async def test_handler_cannot_continue_after_dropping_a_parent_with_cascading_children():
+    def drop(engine):
+        with suppress(sqlite3.Error):
+            engine.db.execute("drop table PARENT")
+
+    async with running(scripted(schema=FAMILY)) as (_, db):
+        with pytest.raises(aegis.InvalidCommand, match="rows of child: rebuild or drop that first"):
+            await db.call(command(drop))
+
+        assert await db.query(query("select count(*) from child")) == [[1]]
+
+
+@in_virtual_time
+async def test_table_can_be_dropped_while_a_full_text_index_merges_its_segments():
+    async with running(scripted(schema="create table old (b); create virtual table docs using fts5(b)")) as (_, db):
+        for _ in range(15):
+            await db.call(command("insert into docs values ('a')"))
+
+        await db.call(command(lambda e: e.db.executescript("insert into docs values ('b'); drop table old")))
+
+        assert await db.query(query("select name from sqlite_schema where name = 'old'")) == []
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+@in_virtual_time
+async def test_follower_that_catches_up_after_a_change_of_the_tables_keeps_its_cursors(shards, tmp_path):
+    finished = set()
+
+    def insert_again(engine):
+        for row in engine.db.execute("select v from t"):
+            with suppress(sqlite3.IntegrityError), engine.db:
+                engine.db.execute("insert into t values (?)", row)
+        finished.add(engine.replica.node)
+
+    async with running(size=3, shards=shards, directory=tmp_path) as (cluster, db):
+        await cluster.stop("n3")
+        for work in "insert into t values (1), (2), (3)", "create table other (v)", insert_again:
+            await db.call(command(work), key="a")
+
+        await cluster.start("n3")
+
+        await until(lambda: "n3" in finished)
+
+
+@in_virtual_time
+async def test_savepoint_beside_unread_rows_of_returning_is_refused_with_its_remedy():
+    def move(engine):
+        for _ in engine.db.execute("insert into t values (2), (3) returning v"):
+            engine.do(insert)
+
+    insert = command(ONE)
+    async with running() as (_, db):
+        with pytest.raises(aegis.InvalidCommand, match=r"read the rows of RETURNING with fetchall\(\)"):
+            await db.call(command(move))
 
 
 # --- the clock and randomness ---
