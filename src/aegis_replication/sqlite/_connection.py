@@ -225,6 +225,8 @@ class GuardedConnection(sqlite3.Connection):
         try:
             cursor = _run(_cursor or sqlite3.Connection.cursor(self, _Cursor), sql, parameters)
         except (sqlite3.Error, MemoryError) as error:
+            if self.has_changed_schema:  # a failed change stays in the cache, and its retry must meet the guards again
+                super().set_authorizer(self._authorize)
             self.raise_explained(error)
         except OverflowError as error:
             raise OverflowError(f"{error}: store a number of more than 64 bits as text") from None

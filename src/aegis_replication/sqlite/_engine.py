@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from operator import itemgetter
 from pathlib import Path
-from threading import Lock, get_ident
+from threading import get_ident
 from typing import Any, Final
 
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, StorageError
@@ -31,8 +31,7 @@ _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema
 # Computing a virtual column can fail.
 _STORED_COLUMNS: Final = """select printf('"%w"', name), pk from pragma_table_xinfo(?) where hidden != 2 order by cid"""
 
-_copying: Final = Lock()  # a backup copies all shards, whose threads would together take every core from the commands
-_tokens: Final = re.compile(r"'[^']*'|\w+|\S").findall  # of SQL, without its white space
+_TOKEN: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|("[^"]*"|'[^']*'|\w+|\S)""", re.DOTALL)
 
 
 class SQLiteEngine(TransactionalEngine, DryRunFirst):
@@ -49,6 +48,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     """The statements that make the first state. Never edit them: change tables by a command, sent with `call_all`."""
 
     readers = 2
+    _aegis_copies_in_turn = True  # in a backup, the copies of all shards would take every core from the commands
 
     @property
     def db(self) -> sqlite3.Connection:
@@ -188,7 +188,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         db.own("commit")
 
     def __require_same_schema(self) -> None:
-        """Raise IncompatibleVersion unless `schema` is the one that made the file, apart from its white space."""
+        """Raise IncompatibleVersion unless `schema` is the one that made the file, apart from its layout."""
         [(first,)] = self.__writer.own("select cast(text as blob) from aegis_schema")  # whatever the `text_factory`
         if _tokens(first.decode()) != _tokens(self.schema):
             raise IncompatibleVersion(
@@ -282,7 +282,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         def copy() -> None:
             """Copy the view, and release it. Small flushed steps keep the log's flushes from waiting for it."""
             try:
-                with closing(view), _copying, path.open("xb") as file, closing(sqlite3.connect(path)) as target:
+                with closing(view), path.open("xb") as file, closing(sqlite3.connect(path)) as target:
                     target.executescript("pragma synchronous = off; pragma journal_mode = off; pragma cache_size = 64")
                     view.backup(target, pages=256, progress=lambda *_: os.fsync(file))
             finally:
@@ -310,3 +310,8 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
                 if (size := size + len(text)) > _DIGEST_BYTES:
                     break
         return digest.digest()
+
+
+def _tokens(sql: str) -> list[str]:
+    """Return the tokens of `sql`, without its white space and comments."""
+    return [*filter(None, _TOKEN.findall(sql))]

@@ -3,14 +3,16 @@
 import os
 import sqlite3
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import groupby
 from unittest.mock import Mock
 
 import pytest
 
 from aegis_replication import sync
+from aegis_replication._server.storage_engines.checkpoints import EngineCheckpoints
+from aegis_replication._server.storage_engines.copy_space import CopySpace
+from aegis_replication._server.storage_engines.directories import EngineDirectories
+from aegis_replication.errors import StorageError
 from aegis_replication.testing import check_machine
 from tests.support.sqlite_votes import Count, Ranking, SplittableVotes, Vote, Votes
 
@@ -81,23 +83,48 @@ def test_files_shrink_at_the_first_commit_after_a_long_query(tmp_path):
         assert (tmp_path / "engine.db-wal").stat().st_size == 0
 
 
-def test_copies_of_several_shards_run_one_at_a_time_in_flushed_steps(tmp_path, monkeypatch):
-    engines, copies, flushed = [Votes(), Votes()], [], []
-    for number, engine in enumerate(engines):
-        for name in "live", "copy":
-            (tmp_path / f"{name}{number}").mkdir()
-        engine.open(tmp_path / f"live{number}")
+@pytest.fixture
+def checkpoints(tmp_path):
+    """Return the checkpoints of an open engine with 3 MiB, and the lock that all copies of its node share."""
+    space, directories = CopySpace(), EngineDirectories(tmp_path, is_kept=True)
+    directories.clean()
+    directories.live.mkdir()
+    with closing(Votes()) as engine:
+        engine.open(directories.live)
         save(engine, {b"large": bytes(3 * 2**20)})
-        copies.append(engine.checkpoint(tmp_path / f"copy{number}"))
-    monkeypatch.setattr(os, "fsync", lambda file: flushed.append(file.name))
+        yield EngineCheckpoints(engine, directories, space, reserves_room=False), space.turn
 
-    with ThreadPoolExecutor(2) as threads:
-        for each in [*map(threads.submit, copies)]:
-            each.result()
-    for engine in engines:
-        engine.close()
 
-    assert [len([*steps]) for _, steps in groupby(flushed)] == [4, 4]
+def test_copy_is_written_in_flushed_steps_while_no_other_is(checkpoints, monkeypatch):
+    (mine, turn), steps = checkpoints, []
+    pieces = mine.freeze()
+    monkeypatch.setattr(os, "fsync", lambda file: steps.append(turn.locked()))
+
+    mine.finish_copies()
+
+    assert sum(map(len, pieces)) > 3 * 2**20
+    assert (steps, turn.locked()) == ([True] * 4, False)
+
+
+def test_copies_up_to_that_of_a_split_wait_for_no_other(checkpoints):
+    mine, turn = checkpoints
+    pieces, split = mine.freeze(), mine.copy_for_split()
+
+    with turn:
+        mine.finish_copies()
+
+    assert sum(map(len, pieces)) > split.files["engine.db"].st_size > 3 * 2**20
+
+
+def test_stopped_replica_gives_up_its_waiting_copy(checkpoints):
+    mine, turn = checkpoints
+    pieces, mine.is_stopping = mine.freeze(), lambda: True
+
+    with turn:
+        mine.finish_copies()
+
+    with pytest.raises(StorageError, match="stopped while it waited for other copies"):
+        next(pieces)
 
 
 def test_sorts_use_memory_without_a_temporary_directory(tmp_path, monkeypatch):

@@ -208,6 +208,18 @@ async def test_handler_cannot_continue_after_dropping_a_parent_with_cascading_ch
 
 
 @in_virtual_time
+async def test_retry_of_a_failed_drop_meets_the_guard_again():
+    schema = f"{FAMILY}; create table other (parent references parent); insert into other values (1)"
+    async with running(scripted(schema=schema)) as (_, db):
+        with pytest.raises(aegis.CommandFailed, match="FOREIGN KEY"):
+            await db.call(command("drop table parent"))
+        await db.call(command("delete from other"))
+
+        with pytest.raises(aegis.InvalidCommand, match="rows of child"):
+            await db.call(command("drop table parent"))
+
+
+@in_virtual_time
 async def test_table_can_be_dropped_while_a_full_text_index_merges_its_segments():
     async with running(scripted(schema="create table old (b); create virtual table docs using fts5(b)")) as (_, db):
         for _ in range(15):

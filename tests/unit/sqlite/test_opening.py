@@ -101,7 +101,10 @@ async def test_edited_schema_is_refused_and_the_first_one_still_opens_the_change
     with pytest.raises(IncompatibleVersion, match=r"schema was edited.*call_all.*\ncreate table t \(v unique\)"):
         await start(EDITED, directory=tmp_path)
 
-    async with running(scripted(schema="\n create table t(\n  v unique\n)\n"), directory=tmp_path) as (_, db):
+    async with running(scripted(schema="\n create table t( -- the user's\n  v unique\n)\n"), directory=tmp_path) as (
+        _,
+        db,
+    ):
         assert await db.query(query("select * from t")) == [[1, 2]]
 
 

@@ -9,6 +9,7 @@ class CopySpace:
     """The space that the copies of one node count on. Any thread may use it."""
 
     def __init__(self) -> None:
+        self.turn = threading.Lock()  # held while a copy is written, by the engines that ask for that
         self._lock = threading.Lock()
         self._claims: dict[Path, int] = {}  # by the directory of each copy; 0 once it is written
 
