@@ -1,5 +1,6 @@
 """The generated references describe today's commands, settings and classes."""
 
+import re
 import runpy
 import subprocess
 import sys
@@ -28,6 +29,17 @@ def test_reference_of_commands_shows_arguments_only_as_tables_with_all_their_val
     assert "Parameters\n" not in page
     assert "One of `auto`." not in page
     assert "A number, or `auto`." in page
+
+
+@pytest.mark.parametrize("name", ["api.md", "api-libraries.md"])
+def test_no_class_in_a_reference_shows_a_field_twice(name: str) -> None:
+    page = (TOOLS.parent / "docs" / "reference" / name).read_text(encoding="utf-8")
+
+    classes = re.findall(r"^class (\w+).*\n((?:    .*\n)+)", page, re.MULTILINE)
+    fields = {cls: re.findall(r"^    (\w+)(?::| =)", body, re.MULTILINE) for cls, body in classes}
+
+    assert any(fields.values())
+    assert [cls for cls, names in fields.items() if len(names) > len({*names})] == []
 
 
 @pytest.mark.linux  # it imports the gRPC transport
