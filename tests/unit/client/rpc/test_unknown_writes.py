@@ -2,12 +2,14 @@
 
 import copy
 
+import msgspec
 import pytest
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.rpc.writer import outcome_of
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown
-from aegis_replication.state_machine.commands import BatchResult, KeyValue, Swap
+from aegis_replication.state_machine.commands import BatchResult, Item, KeyValue, Swap, Take
 from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
@@ -138,3 +140,12 @@ def test_timeout_after_a_leadership_transfer_reports_the_transfer():
             await cluster.client().transfer_leader()
 
     run(main())
+
+
+def test_settled_result_has_the_key_of_any_command_that_returns_an_item():
+    class Exchange(Take, frozen=True, tag=99):
+        pass
+
+    settled = outcome_of(Exchange(b"k"), msgspec.msgpack.encode(Item(b"old", 7)))
+
+    assert settled.result == KeyValue(b"k", b"old", 7)
