@@ -274,7 +274,7 @@ def test_status_warns_of_a_sole_node_that_could_not_restore_its_backup(tmp_path,
 
 def measure_room(node, *, free_bytes=0, replaced_bytes=2**30):
     """Have a node measure once, and find so much free space and so many replaced files in its disk store."""
-    store = node.storage.state.engine
+    store = node.storage.state.rocks
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RealFiles, "space", lambda *_: (free_bytes, 2**40))
         patch.setattr(type(store), "size_bytes", store.live_bytes + replaced_bytes)

@@ -142,15 +142,15 @@ def test_disk_store_never_writes_into_a_new_directory(data: Path, swapped: str) 
     storage = opened(data)
     state = storage.open_store("disk")
     assert state is not None
-    state.engine.write([(b"key", b"value")])
+    state.rocks.write([(b"key", b"value")])
     swap(data / swapped)
     before = contents(data / swapped)
 
-    state.engine.flush()
+    state.rocks.flush()
     with pytest.raises(DiskFailed, match="removed, moved or replaced"):
         storage.mark()
     with pytest.raises(DiskFailed, match="removed or replaced"):
-        state.engine.reset()
+        state.rocks.reset()
     storage.close()
 
     assert contents(data / swapped) == before

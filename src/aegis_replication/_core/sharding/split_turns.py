@@ -17,7 +17,7 @@ ORDER_TURN_MS: Final = 10_000.0
 SPLIT_TURN_MS: Final = 120_000.0
 
 
-class Turn:
+class SplitTurn:
     """The place of one replica's split among those of its node."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Candidate(NamedTuple):
     """A split that is ordered or under way."""
 
     shard: GroupId
-    turn: Turn
+    turn: SplitTurn
     has_begun: bool
     is_blocked: bool  # by something other than its turn
     now_ms: float

@@ -2,12 +2,18 @@
 
 import pytest
 
-from aegis_replication._core.sharding.split_turns import ORDER_TURN_MS, SPLIT_TURN_MS, Candidate, Turn, assign_turns
+from aegis_replication._core.sharding.split_turns import (
+    ORDER_TURN_MS,
+    SPLIT_TURN_MS,
+    Candidate,
+    SplitTurn,
+    assign_turns,
+)
 
 
 @pytest.fixture
 def turns():
-    return {shard: Turn() for shard in range(2, 7)}
+    return {shard: SplitTurn() for shard in range(2, 7)}
 
 
 def admitted(turns, *, begun=(), blocked=(), now_ms=0.0):

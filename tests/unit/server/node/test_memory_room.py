@@ -198,7 +198,7 @@ def test_cache_of_the_disk_store_shrinks_near_the_limit_and_grows_again(tmp_path
         async with aegis.open(tmp_path, store="disk", memory_bytes=400 * MIB) as db:
             for process.live_mib in (395, 40):
                 await asyncio.sleep(1.1)
-                rocks = db.node.storage.state.engine._db
+                rocks = db.node.storage.state.rocks._db
                 capacities.append(rocks.property_int_value("rocksdb.block-cache-capacity") // MIB)
             del rocks
         return capacities

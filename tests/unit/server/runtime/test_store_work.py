@@ -14,7 +14,7 @@ def started_work(damage=None):
         return call(*arguments)
 
     engine = Mock(damage=damage, path="state", is_crowded=False)
-    state, wake = Mock(needs_attention=False, has_layers=False, engine=engine), Mock()
+    state, wake = Mock(needs_attention=False, has_layers=False, rocks=engine), Mock()
     work = StoreWork("n1", state, in_thread, wake, StoreDelays(), asyncio.get_running_loop().time)
     return work, asyncio.create_task(work.run(print)), wake
 
@@ -37,7 +37,7 @@ def test_checkpoint_waits_for_the_flush_delay_unless_it_is_urgent():
 def test_only_urgent_checkpoints_are_flushed_promptly_while_compactions_lag():
     async def main():
         work, _, _ = started_work()
-        work.state.engine.is_crowded, now = True, asyncio.get_running_loop().time
+        work.state.rocks.is_crowded, now = True, asyncio.get_running_loop().time
         start, times = now(), []
 
         for is_urgent in (True, True, False):
@@ -82,7 +82,7 @@ def test_replacement_of_a_damaged_engine_is_logged_and_wakes_the_replicas(caplog
         await asyncio.sleep(0.2)
         wake.assert_not_called()
 
-        work.state.maintain = lambda **_: setattr(work.state.engine, "damage", None)
+        work.state.maintain = lambda **_: setattr(work.state.rocks, "damage", None)
         await asyncio.sleep(0.2)
 
         wake.assert_called_once()
