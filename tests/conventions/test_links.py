@@ -38,7 +38,7 @@ def test_relative_links_point_to_existing_files_and_headings(page: Path) -> None
 def test_the_index_lists_every_page_of_the_manual() -> None:
     docs = ROOT / "docs"
 
-    listed = re.findall(r"^- \[.+?\]\((.+?)\)", (docs / "index.md").read_text(encoding="utf-8"), flags=re.MULTILINE)
+    listed = re.findall(r"\]\((\w.+?)\)", (docs / "index.md").read_text(encoding="utf-8"))
 
     assert {docs / path for path in ["index.md", *listed]} == set(docs.rglob("*.md"))
 
