@@ -1,6 +1,7 @@
 """Tests of the list of users while a change of them is pending."""
 
 import msgspec
+import pytest
 
 from aegis_replication._core.auth.rules import CLUSTER_ADMIN, AccessRequest, Account, AddUser
 from aegis_replication._core.consensus.membership import Membership
@@ -11,21 +12,38 @@ from tests.support.sharded_engines import ShardedEngines
 LIST, ADD = AccessRequest(None, 1), AccessRequest(AddUser("root", Account((CLUSTER_ADMIN,), (bytes(32),))), 2)
 
 
-def test_isolated_leader_lists_users_only_while_no_change_of_them_is_uncommitted(monkeypatch):
+@pytest.fixture
+def cluster(monkeypatch):
+    """A cluster whose catalog n1 leads."""
     monkeypatch.setattr(Membership, "check_access_support", lambda membership: None)  # these nodes announce no features
     cluster = ShardedEngines()
     cluster.admin(Transfer("n1"))
     cluster.rest()
+    return cluster
 
-    def send(request):
-        number = cluster.send("n1", wire.ACCESS, 0, msgspec.msgpack.encode(request))
-        cluster.run()
-        return cluster.replies.get(number)
 
+def send(cluster, request):
+    number = cluster.send("n1", wire.ACCESS, 0, msgspec.msgpack.encode(request))
+    cluster.run()
+    return number
+
+
+def test_isolated_leader_lists_users_only_while_no_change_of_them_is_uncommitted(cluster):
     cluster.cut("n1", 0)
-    assert send(LIST)[0] == wire.OK
+    assert cluster.replies[send(cluster, LIST)][0] == wire.OK
 
-    assert send(ADD) is None
-    status, body = send(LIST)
+    assert send(cluster, ADD) not in cluster.replies
+    listing = send(cluster, LIST)
+    cluster.until(lambda: listing in cluster.replies)
 
-    assert (status, body[0]) == (wire.CHANGE_REFUSED, "ChangePending")
+    assert cluster.replies[listing][0] == wire.NOT_LEADER
+
+
+def test_request_for_users_during_a_change_is_answered_at_its_commit_without_a_retry(cluster):
+    cluster.send("n1", wire.ACCESS, 0, msgspec.msgpack.encode(ADD))
+
+    listing = send(cluster, LIST)
+
+    status, body = cluster.replies[listing]
+    assert status == wire.OK
+    assert "root" in str(body)
