@@ -144,6 +144,12 @@ def test_change_of_voters_that_is_never_committed_times_out(call, later, no_obje
         answered(call, members(JOINING), promoted(5), later)
 
 
+def test_replacement_of_the_leader_returns_on_that_leaders_word_that_it_is_committed(no_objects):
+    leaving = replace(promoted(5)[1], pending="leader a is no longer a voter and is transferring leadership")
+
+    assert answered(lambda db: db.replace_node("a", "d", "d:1"), members(JOINING), (wire.OK, leaving)) == leaving
+
+
 @pytest.fixture
 def no_objects(monkeypatch):
     """Skip the requests with which a client preserves the CRDT updates of a node that leaves."""
