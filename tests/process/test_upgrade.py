@@ -16,11 +16,13 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status, local_sharding
+from aegis_replication.cluster import Cluster
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from tests.process import counting_engines, marked_counters
 from tests.support import variants
 from tests.support.copies import compare_replicas
+from tests.support.disk_extra import needs_rocksdict
 from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -33,6 +35,7 @@ RELEASE = "6b86c63"  # the last one without watches and leases
 # The commit and the entry format of each release.
 EARLIER = {"0.4.0": ("e7efbc8d", 11), "0.5.0": ("bb1a3a88", 12), "0.6.0": ("8c86adee", 13), "0.7.0": ("105e7db8", 14)}
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
+LAST = max(EARLIER)
 MACHINES = {"accounts": "sqlite_machine:accounts", **ENGINES}
 
 
@@ -73,6 +76,13 @@ def has_applied(node: NodeProcess, index: int) -> bool:
 
 def upgrade(cluster: LocalProcesses, name: str, setting: str = HELD_BACK) -> None:
     del cluster.nodes[name].environment[setting]
+    restart(cluster, name)
+
+
+def switch_release(cluster: LocalProcesses, name: str, source: Path) -> None:
+    """Upgrade a node that runs the release in `source`, or roll any other node back to it."""
+    if not cluster.nodes[name].environment.pop("PYTHONPATH", None):
+        cluster.nodes[name].environment["PYTHONPATH"] = str(source)
     restart(cluster, name)
 
 
@@ -236,17 +246,122 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
         ):
             # The second step for n1 is a rollback, which is possible for as long as n3 is old.
-            for name in ("n1", "n2", "n1", "n3", "n1") if version == max(EARLIER) else sorted(cluster.nodes):
+            for name in ("n1", "n2", "n1", "n3", "n1") if version == LAST else sorted(cluster.nodes):
                 wait_for_old_client()
                 wait_for_new_client()
                 await until("all write the old format", lambda: replica_formats(cluster) == {old_format})
-                if not cluster.nodes[name].environment.pop("PYTHONPATH", None):
-                    cluster.nodes[name].environment["PYTHONPATH"] = str(source)
-                restart(cluster, name)
+                switch_release(cluster, name, source)
             await until("all write the new format", lambda: replica_formats(cluster) == {FORMAT_HIGHEST})
             wait_for_old_client()
             wait_for_new_client()
 
+        assert set(cluster.stop().values()) == {0}
+
+
+def last_release(source: Path) -> dict[str, str]:
+    """Return the environment of a node that runs the last release, and can be rolled back to it after an upgrade."""
+    return {"PYTHONPATH": str(source), HELD_BACK: str(EARLIER[LAST][1])}
+
+
+def versions(cluster: LocalProcesses) -> list[str | None]:
+    return [report.version for report in cluster.reports(timeout=HUNG_SECONDS).values()]
+
+
+def upgrade_and_rollback() -> Iterator[tuple[str, list[str]]]:
+    """Yield the node that changes its release next, and the versions of all three nodes afterwards."""
+    running = dict.fromkeys(("n1", "n2", "n3"), LAST)
+    for version in (aegis.__version__, LAST):
+        for name in running:
+            running[name] = version
+            yield name, list(running.values())
+
+
+async def grow_until_split(db, load) -> None:
+    """Write large values until a further split has begun. `load` verifies them with its own writes."""
+    before = overview = await Cluster(db).shards()
+    async with asyncio.timeout(HUNG_SECONDS):
+        while overview.splits == before.splits and set(overview.splitting) <= set(before.splitting):
+            key = b"large/%08d" % load.acknowledged
+            await db.put(key, value := key * 1000)
+            load.written[key] = value
+            overview = await Cluster(db).shards()
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.tcp_only
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+@pytest.mark.parametrize("store", ["memory", pytest.param("disk", marks=needs_rocksdict)])
+async def test_upgrade_and_rollback_during_splits_keep_every_acknowledged_write(
+    store, strategy, tmp_path, loaded, unpack_release
+):
+    source = unpack_release(EARLIER[LAST][0]) / "src"
+    sharding = aegis.Sharding(strategy=strategy, shard_count=1, split_bytes=512 * 1024)
+    with LocalProcesses(
+        tmp_path / "cluster", sharding=sharding, store=store, environment=last_release(source)
+    ) as cluster:
+        await asyncio.to_thread(cluster.start_and_wait)
+
+        async with loaded(cluster, SEED) as load, aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            for name, expected in upgrade_and_rollback():
+                before = await Cluster(db).shards()
+                await grow_until_split(db, load)
+                await asyncio.to_thread(switch_release, cluster, name, source)
+                await grow_until_split(db, load)
+                await until("the splits end", lambda: (overview := cluster.overview()) and not overview.splitting)
+                await load.wait_more(100)
+                assert (await Cluster(db).shards()).splits > before.splits
+                assert await asyncio.to_thread(versions, cluster) == expected
+            await load.finish()
+            await Cluster(db).wait_at_rest(timeout=HUNG_SECONDS)
+
+            assert await load.find_lost() == []
+        assert set(cluster.stop().values()) == {0}
+
+
+def votes_for_keys(cluster: LocalProcesses, name: str) -> bool:
+    """Return whether the node is a voter of its only group, or of a shard."""
+    report = cluster.reports([name]).get(name)
+    groups = report.groups.values() if report else ()
+    return any(name in group.voters for group in groups if not (cluster.sharding and group is report.home))
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.tcp_only
+@pytest.mark.parametrize("joiner_version", [LAST, aegis.__version__])
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_upgrade_and_rollback_during_joins_keep_every_acknowledged_write(
+    shards, joiner_version, tmp_path, loaded, unpack_release
+):
+    """A fourth node joins during each restart, and leaves before the next one."""
+    source = unpack_release(EARLIER[LAST][0]) / "src"
+    sharding = shards and aegis.Sharding(shard_count=shards, adaptive=False)  # or a busy shard may split
+    environment = last_release(source) | {"AEGIS_RAFT__SNAPSHOT_THRESHOLD": "300"}
+    with LocalProcesses(tmp_path / "cluster", sharding=sharding, environment=environment) as cluster:
+        await asyncio.to_thread(cluster.start_and_wait)
+
+        async with loaded(cluster, SEED) as load, aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            for number, (name, expected) in enumerate(upgrade_and_rollback(), 4):
+                await load.wait_more(100)
+                joiner = cluster.add(f"n{number}")
+                joiner.environment["PYTHONPATH"] = str(source)
+                if joiner_version != LAST:
+                    del joiner.environment["PYTHONPATH"]
+                joiner.start()
+                await asyncio.to_thread(switch_release, cluster, name, source)
+                await until(f"{joiner.node} votes for keys", partial(votes_for_keys, cluster, joiner.node))
+                await load.wait_more(100)
+                assert await asyncio.to_thread(versions, cluster) == [*expected, joiner_version]
+
+                if shards:
+                    await Cluster(db).decommission(joiner.node, timeout=HUNG_SECONDS)
+                else:
+                    await db.remove_node(joiner.node, timeout=HUNG_SECONDS)
+                cluster.forget(joiner.node)
+            await load.finish()
+
+            assert await load.find_lost() == []
         assert set(cluster.stop().values()) == {0}
 
 
