@@ -19,7 +19,15 @@ from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_record, print_rows
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument, LeaseLost, OutcomeUnknown, Retryable, Unusable
+from aegis_replication.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    LeaseLost,
+    OutcomeUnknown,
+    Retryable,
+    Unavailable,
+    Unusable,
+)
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
 
@@ -73,7 +81,15 @@ def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
                 raise LeaseLost(f"lease {id} has expired or was revoked: grant a new one")
             await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)
 
-    target.call(renew)
+    try:
+        target.call(renew)
+    except (Unavailable, DeadlineExceeded) as error:
+        # The node blames its peers for the entry format, which this command has kept it from raising.
+        if target.directory and "need entry format" in str(error):
+            raise Unavailable(
+                f"{target.directory} has an entry format without leases: run `aegis lease grant` first"
+            ) from None
+        raise
 
 
 @subcommand(app, "aegis lease revoke 1f0c5e7a9b3d2468")

@@ -255,7 +255,7 @@ def policy(
 
     In the output, shard_count is the number of shards, including those that are due to reach shard_count_min. With
     --auto, that minimum is 1, and current_split_bytes rises above split_bytes as shards multiply. It is 0
-    once shards split only on request.
+    once shards split only on request. The shards of a storage engine never merge.
 
     Parameters
     ----------

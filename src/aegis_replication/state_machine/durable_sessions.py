@@ -83,7 +83,8 @@ class DurableSessionMachine(SessionMachine):
         except UNDECODABLE as error:
             raise StorageError(
                 f"the {self.inner.kind} machine's own state at entry {index} holds a session that can't be read "
-                f"({error}): restore this node from its peers, under a new name"
+                f"({error}): if `load_metadata` or `sessions` also returns the machine's own keys, leave them out; "
+                "otherwise, restore this node from its peers, under a new name"
             ) from None
         self._stored_sessions = set(self._sessions)
         return EntryId(term, index)

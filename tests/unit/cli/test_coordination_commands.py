@@ -12,8 +12,11 @@ import pytest
 
 from aegis_replication import Client, sync
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.services.formats import format_refusal
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import leases
+from aegis_replication.state_machine.coordination import Renew
 from tests.support import variants, virtual_time
 
 
@@ -131,6 +134,15 @@ def test_lease_keep_retries_while_its_lease_can_be_alive(error: Any, outage: ran
         leases.keep("1f", target=Mock(call=lambda use: virtual_time.run(use(db))))
 
     assert ends_at <= times[-1] - times[0] < ends_at + 20
+
+
+def test_lease_keep_advises_a_grant_if_the_format_of_its_directory_has_no_leases() -> None:
+    raft = Mock(configuration=Mock(format=2, members={"n1"}), peer_infos={"n1": PeerInfo()}, format_limit=2)
+    refusal = format_refusal(raft, Renew((1,), b""))
+    target = Mock(directory="data", call=Mock(side_effect=sync.DeadlineExceeded(str(refusal))))
+
+    with pytest.raises(sync.Unavailable, match="data has an entry format without leases: run `aegis lease grant`"):
+        leases.keep("1f", target=target)
 
 
 @pytest.mark.long

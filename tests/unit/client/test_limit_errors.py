@@ -94,6 +94,7 @@ def test_large_arguments_are_reported_with_the_instance_and_the_setting() -> Non
     error = error_of(lambda db: db.instance(Shelf, "top").measure("x" * 3 * MIB))
 
     assert re.match(r"Shelf.measure on b'top' has .*: raise the setting value_bytes to at least 1,572,", str(error))
+    assert str(error).endswith("(a request may take twice value_bytes)")
 
 
 @pytest.mark.long

@@ -140,7 +140,7 @@ def test_start_without_the_machine_is_refused_until_its_files_are_set_aside(tmp_
         async with aegis.open(tmp_path, state_machine=ACCOUNTS) as db:
             await deposit(db, 1)
 
-        with pytest.raises(aegis.ConfigError, match=r"holds the files of a state machine.*--state-machine"):
+        with pytest.raises(aegis.ConfigError, match=r"files of a state machine.*start --state-machine.*--endpoints"):
             await aegis.open(tmp_path).start()
         quarantine(tmp_path, "now", is_to_change=True)
         async with aegis.open(tmp_path) as db:

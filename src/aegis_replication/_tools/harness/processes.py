@@ -345,7 +345,7 @@ class LocalProcesses:
                 return leader
             ended = [node for node in self.nodes.values() if node.process is not None and not node.is_running]
             if len(ended) == len(self.nodes):
-                break
+                raise self.with_log_tails(Unavailable("all nodes have exited"), *self.nodes)
         raise self.with_log_tails(Unavailable(f"no leader within {timeout:.0f} s"), *self.nodes)
 
     def wait_answering(self, name: NodeId, *, timeout: float = 30.0) -> NodeId | None:

@@ -27,6 +27,11 @@ def test_settings_in_effect_append_no_entry():
     assert raft.configuration.settings == ClusterSettings("one", version=1)
 
 
+def test_settings_are_refused_while_no_version_of_a_member_is_known():
+    with pytest.raises(ChangeRefused, match="need format"):
+        replicating().change_settings(ClusterSettings("all"))
+
+
 def test_settings_are_refused_in_an_old_format():
     raft = replicating()
     raft.on_introduction("a", PeerInfo(format_highest=FORMAT_LOWEST))

@@ -74,6 +74,14 @@ def test_a_shard_without_a_leader_is_not_changed(view, change):
         view.request(change)
 
 
+def test_the_move_of_a_new_shard_is_told_to_wait_for_its_copy(view):
+    placements = view.catalog.placements
+    placements[3] = replace(placements[3], settled_version=0)
+
+    with pytest.raises(ChangePending, match="shard 3 is new, and is still being copied"):
+        view.request(MOVE)
+
+
 @pytest.mark.parametrize(
     ("first", "second", "why"),
     [

@@ -150,6 +150,16 @@ async def test_unknown_outcome_settles_to_the_typed_results(shards, lost, amount
         assert await total(db) == is_applied
 
 
+async def test_user_with_a_prefix_is_told_that_a_commit_needs_the_role_write():
+    async with running() as (cluster, db, ids):
+        root = cluster.client(token=await db.add_user("root", "admin"))
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="shop/"))
+
+        with pytest.raises(aegis.PermissionDenied, match="write without a prefix"):
+            await commit(shop, ids, Add(), Add())
+        assert await total(root) == 0
+
+
 async def test_role_write_commits_but_cannot_decide_the_transactions_of_others():
     async with running() as (cluster, db, ids):
         root = cluster.client(token=await db.add_user("root", "admin"))

@@ -143,9 +143,15 @@ async def test_remaining_omits_a_part_whose_outcome_is_unknown(monkeypatch):
         assert caught.value.remaining == {high: PayMany({HIGH: -2})}
 
 
+async def test_a_field_of_the_wrong_type_is_reported_by_name():
+    async with aegis.open(state_machine=MarkedLedger, timeout=30) as db:
+        with pytest.raises(aegis.InvalidCommand, match=r"Expected `str`, got `bytes` - at `Pay\.name`"):
+            await db.call(Pay(b"ada"))
+
+
 def test_a_blocking_batch_with_a_malformed_item_changes_no_shard():
     with sync.open(state_machine=MarkedLedger, shards=2, timeout=30) as db:
-        with pytest.raises(aegis.InvalidArgument, match="Expected `int`"):
+        with pytest.raises(aegis.InvalidArgument, match=r"Expected `int`, got `str` - at `PayMany\.amounts\["):
             db.call_batch(PayMany(FILLED | {HIGH: "one"}))
 
         assert len(db.call_batch(PayMany(FILLED))) == 2

@@ -101,6 +101,13 @@ async def test_readyz_fails_with_a_reason_while_draining_and_after_stop(node: No
     assert (after[0], after[1]["reasons"]) == (503, {"running": "has stopped"})
 
 
+async def test_failure_without_a_message_is_reported_by_its_type(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    node.abort(MemoryError())
+
+    assert ask(node, "/livez")[1]["reasons"]["failed"].startswith("stopped after a failure: MemoryError")
+    assert "stopped after a failure: MemoryError()" in caplog.text
+
+
 async def test_livez_fails_with_the_reason_after_a_node_failure(node: Node) -> None:
     node.abort(DiskFailed("n1.log: the disk refused a write"))
 

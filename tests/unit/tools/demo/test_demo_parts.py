@@ -322,6 +322,15 @@ def test_start_and_wait_waits_for_processes_that_start_slowly(tmp_path, monkeypa
     assert cluster.now == 60
 
 
+def test_wait_leader_says_that_all_nodes_have_exited(tmp_path, monkeypatch):
+    cluster = SlowNodes(tmp_path, monkeypatch, "follower")
+    for node in cluster.nodes.values():
+        node.process = Process(1)
+
+    with pytest.raises(Unavailable, match="all nodes have exited"):
+        cluster.wait_leader()
+
+
 def test_start_and_wait_allows_30_seconds_for_the_election_once_the_nodes_answer(tmp_path, monkeypatch):
     cluster = SlowNodes(tmp_path, monkeypatch, "follower")
 
