@@ -52,6 +52,17 @@ gc.set_threshold(50_000, 10, 10)
 _SLOW = ("process", "application", "lifecycle", "aging", "simulation", "properties", "index_versions", "class_versions")
 FIRST = tuple(f"tests/{each}/" for each in ("external/windows", *_SLOW))
 
+# Each of these takes 20 to 90 s, and has a sibling that the ordinary `.ci/run` keeps.
+EXTENDED = (
+    "test_type_checkers_find_every_released_name_in_the_wheel[mypy]",
+    "test_full_cluster_is_restarted_backed_up_and_half_emptied_and_then_takes_writes[memory-memory-0]",
+    "test_job_and_its_writes_commit_together_in_every_nesting[2-7-one group]",
+    "test_long_histories_match_sqlite[hash-memory]",
+    "test_long_histories_match_sqlite[range-disk]",
+    "test_small_rows_do_not_outrun_a_split[memory-range]",
+    "test_run_gets_the_lock_one_ttl_after_a_kill_and_never_beside_another[mixed]",
+)
+
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
 
@@ -173,7 +184,7 @@ def pytest_skip_slow_function(collector: pytest.Collector, name: str, obj: objec
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generator[None, Any, Any]:
     """Apply `variants.quick` and the budget while all variants of a test are together, before any is deselected.
 
-    The further variants in the folders of FIRST also get the mark `extended`. Each test keeps a variant without it.
+    EXTENDED and the further variants in the folders of FIRST get the mark `extended`. Each test keeps one without it.
     """
     made = yield
     if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
@@ -181,6 +192,9 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generat
         further = [test for test in made if test.get_closest_marker("variant")]
         if made[0].nodeid.startswith(FIRST):
             for test in further[1:] if further == made else further:
+                test.add_marker(pytest.mark.extended)
+        for test in made:
+            if test.name in EXTENDED:
                 test.add_marker(pytest.mark.extended)
         if collector.config.getoption("quick"):
             return [test for test in made if not test.get_closest_marker("long")]
