@@ -41,7 +41,8 @@ def contents(path: Path) -> dict[Path, bytes]:
 def swap(path: Path) -> None:
     """Move a file or directory aside, and put a copy in its place."""
     aside = path.rename(path.with_name(f"{path.name}.aside"))
-    (shutil.copytree if aside.is_dir() else shutil.copy)(aside, path)
+    with suppress(shutil.Error):  # RocksDB may delete an obsolete file during the copy, which goes on without it
+        (shutil.copytree if aside.is_dir() else shutil.copy)(aside, path)
 
 
 def empty(path: Path) -> None:

@@ -296,7 +296,7 @@ async def test_load_of_rows_is_answered_after_an_unexpected_error() -> None:
         raise MemoryError
 
     work, _, answers = started_work()
-    state: Any = SimpleNamespace(engine=SimpleNamespace(damage=None, get_all=get_all))
+    state: Any = SimpleNamespace(rocks=SimpleNamespace(damage=None, get_all=get_all))
     work._store_work = StoreWork("n1", state, work._in_thread, print, StoreDelays(), float)
 
     await work._load_rows(LoadRows(group=1, ticket=7, rows=[b"row"]))
