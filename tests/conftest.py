@@ -52,7 +52,7 @@ gc.set_threshold(50_000, 10, 10)
 _SLOW = ("process", "application", "lifecycle", "aging", "simulation", "properties", "index_versions", "class_versions")
 FIRST = tuple(f"tests/{each}/" for each in ("external/windows", *_SLOW))
 
-# Each of these takes 20 to 90 s, and has a sibling that the ordinary `.ci/run` keeps.
+# Each of these takes 15 to 90 s, and has a sibling that the ordinary `.ci/run` keeps.
 EXTENDED = (
     "test_type_checkers_find_every_released_name_in_the_wheel[mypy]",
     "test_full_cluster_is_restarted_backed_up_and_half_emptied_and_then_takes_writes[memory-memory-0]",
@@ -61,6 +61,10 @@ EXTENDED = (
     "test_long_histories_match_sqlite[range-disk]",
     "test_small_rows_do_not_outrun_a_split[memory-range]",
     "test_run_gets_the_lock_one_ttl_after_a_kill_and_never_beside_another[mixed]",
+    "test_scans_equal_those_of_a_dict_across_deletions_splits_and_restarts[hash]",
+    "test_three_embedded_nodes_stay_linearizable_through_failovers[unsharded]",
+    "test_shards_stay_below_twice_the_default_limit[disk-hash-ascending]",
+    "test_shards_stay_below_twice_the_default_limit[disk-range-random]",
 )
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
