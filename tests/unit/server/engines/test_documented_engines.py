@@ -1,4 +1,4 @@
-"""What the builders' guides claim of their engines, beyond the examples that `make docs` runs."""
+"""The engines of the builders' guides keep the claims that the examples of `make docs` don't show."""
 
 import re
 from types import ModuleType
