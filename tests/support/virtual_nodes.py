@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 
 import aegis_replication._server.local  # noqa: F401  # imported during a test, it would keep the patched clock
+from aegis_replication.storage import flush
 from tests.support.virtual_time import VirtualLoop
 
 
 @pytest.fixture(autouse=True)
 def _nodes_in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give nodes the event loop's clock, and do the work of their threads on the loop."""
+    """Give nodes the event loop's clock, and do the work of their threads and flush helpers on the loop."""
 
     def now_seconds() -> float:
         loop = asyncio.get_running_loop()
@@ -28,4 +29,6 @@ def _nodes_in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
             module, "now_seconds"
         ):
             monkeypatch.setattr(module, "now_seconds", now_seconds)
+    # A node with a storage engine always starts a helper. While that flushes, virtual time would jump past any timeout.
+    monkeypatch.setattr(flush, "can_flush_in_background", lambda: False)
     monkeypatch.setattr(VirtualLoop, "run_in_executor", lambda loop, _, *call: loop.create_task(work_here(*call)))
