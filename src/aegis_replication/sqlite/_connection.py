@@ -29,7 +29,7 @@ _SETUP: Final = (
 )
 # A full-text index reads data_version and page_size by itself.
 _PRAGMAS: Final = re.compile(r"((table|index|foreign_key)_\w+|user_version|\w+_check)=.*|(data_version|page_size)=")
-_DEFERRED: Final = re.compile(r"\binitially(\s|--.*\n|/\*[^*]*\*/)+deferred\b", re.IGNORECASE)
+_DEFERRED: Final = re.compile(r"\binitially(\s|--.*\n|(?>/\*(?s:.*?)\*/))+deferred\b", re.IGNORECASE)
 _ERRORS_OF_ALL_REPLICAS: Final = {
     getattr(sqlite3, f"SQLITE_{name}") for name in ("ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "LOCKED")
 }

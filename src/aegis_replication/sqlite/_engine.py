@@ -31,7 +31,7 @@ _COMPARED_TABLES: Final = """select name, wr from pragma_table_list where schema
 # Computing a virtual column can fail.
 _STORED_COLUMNS: Final = """select printf('"%w"', name), pk from pragma_table_xinfo(?) where hidden != 2 order by cid"""
 
-_TOKEN: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|("[^"]*"|'[^']*'|\w+|\S)""", re.DOTALL)
+_TOKEN: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|("[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|\w+|\S)""", re.DOTALL)
 
 
 class SQLiteEngine(TransactionalEngine, DryRunFirst):

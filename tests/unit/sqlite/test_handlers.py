@@ -171,7 +171,7 @@ async def test_deleting_or_replacing_a_parent_cascades_but_an_upsert_does_not(st
         assert await db.query(query("select count(*) from child")) == [[children]]
 
 
-@pytest.mark.parametrize("gap", ["\n", " /* later */ ", " -- later\n"])
+@pytest.mark.parametrize("gap", ["\n", " /* later */ ", " /** much\nlater */ ", " -- later\n"])
 @in_virtual_time
 async def test_added_column_cannot_have_a_deferred_foreign_key(gap):
     async with running(scripted(schema=FAMILY)) as (_, db):

@@ -108,6 +108,15 @@ async def test_edited_schema_is_refused_and_the_first_one_still_opens_the_change
         assert await db.query(query("select * from t")) == [[1, 2]]
 
 
+@pytest.mark.parametrize("name", ["[a--b]", "`a--b`", '"a--b"'])
+@in_virtual_time
+async def test_edit_after_a_quoted_name_with_dashes_is_refused(name, tmp_path):
+    await start(scripted(schema=f"create table t ({name} int)"), directory=tmp_path)
+
+    with pytest.raises(IncompatibleVersion, match="schema was edited"):
+        await start(scripted(schema=f"create table t ({name} text)"), directory=tmp_path)
+
+
 @pytest.mark.parametrize("name", ["links.db", "engine.db"])
 def test_files_of_another_engine_are_refused_and_left_unchanged(name, tmp_path):
     other = sqlite3.connect(tmp_path / name)
