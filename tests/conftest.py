@@ -52,21 +52,6 @@ gc.set_threshold(50_000, 10, 10)
 _SLOW = ("process", "application", "lifecycle", "aging", "simulation", "properties", "index_versions", "class_versions")
 FIRST = tuple(f"tests/{each}/" for each in ("external/windows", *_SLOW))
 
-# Each of these takes 15 to 90 s, and has a sibling that the ordinary `.ci/run` keeps.
-EXTENDED = (
-    "test_type_checkers_find_every_released_name_in_the_wheel[mypy]",
-    "test_full_cluster_is_restarted_backed_up_and_half_emptied_and_then_takes_writes[memory-memory-0]",
-    "test_job_and_its_writes_commit_together_in_every_nesting[2-7-one group]",
-    "test_long_histories_match_sqlite[hash-memory]",
-    "test_long_histories_match_sqlite[range-disk]",
-    "test_small_rows_do_not_outrun_a_split[memory-range]",
-    "test_run_gets_the_lock_one_ttl_after_a_kill_and_never_beside_another[mixed]",
-    "test_scans_equal_those_of_a_dict_across_deletions_splits_and_restarts[hash]",
-    "test_three_embedded_nodes_stay_linearizable_through_failovers[unsharded]",
-    "test_shards_stay_below_twice_the_default_limit[disk-hash-ascending]",
-    "test_shards_stay_below_twice_the_default_limit[disk-range-random]",
-)
-
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
 
@@ -188,17 +173,17 @@ def pytest_skip_slow_function(collector: pytest.Collector, name: str, obj: objec
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generator[None, Any, Any]:
     """Apply `variants.quick` and the budget while all variants of a test are together, before any is deselected.
 
-    EXTENDED and the further variants in the folders of FIRST get the mark `extended`. Each test keeps one without it.
+    Further variants get the mark `extended`, but each test keeps one, and the tests of released data keep all.
     """
     made = yield
     if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
         variants.mark_others_long(made)
         further = [test for test in made if test.get_closest_marker("variant")]
-        if made[0].nodeid.startswith(FIRST):
+        if not made[0].nodeid.startswith("tests/golden/"):
             for test in further[1:] if further == made else further:
                 test.add_marker(pytest.mark.extended)
         for test in made:
-            if test.name in EXTENDED:
+            if selection.is_extended(test.nodeid):
                 test.add_marker(pytest.mark.extended)
         if collector.config.getoption("quick"):
             return [test for test in made if not test.get_closest_marker("long")]

@@ -1,5 +1,6 @@
-"""Select the tests of `make test` by their recorded CPU time. README.md states the rules."""
+"""Select the tests of `make test` by their recorded CPU time, and those of `extended`. README.md states the rules."""
 
+import re
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +11,7 @@ UNRECORDED_MAX = 50
 
 COSTS = Path(__file__).with_name("costs.txt")
 ESSENTIAL = Path(__file__).with_name("essential.txt")
+EXTENDED = Path(__file__).with_name("extended.txt")
 
 
 class Cost(NamedTuple):
@@ -79,6 +81,18 @@ def deferred() -> set[str]:
     """Return the test functions for which the budget has no room."""
     costs = read_costs()
     return costs.keys() - select(costs, read_essential())
+
+
+@cache
+def read_extended() -> dict[str, str]:
+    """Return the test functions of extended.txt, each with the pattern of its variants that are listed."""
+    return {test: pattern or ".*" for test, _, pattern in (line.partition(" ") for line in _lines(EXTENDED))}
+
+
+def is_extended(nodeid: str) -> bool:
+    """Return whether extended.txt lists a test."""
+    function, _, variant = nodeid.removesuffix("]").partition("[")
+    return function in read_extended() and re.fullmatch(read_extended()[function], variant) is not None
 
 
 def _lines(path: Path) -> list[str]:

@@ -37,6 +37,20 @@ def test_every_essential_test_is_collected(collected):
     assert read_essential() - collected == set(), "essential.txt names tests that are gone, or marked `long`"
 
 
+def test_every_extended_test_exists(request):
+    for test in selection.read_extended():
+        source = (request.config.rootpath / selection.file_of(test)).read_text(encoding="utf-8")
+
+        assert f"def {test.rpartition('::')[2]}(" in source, f"extended.txt names {test}, which is gone"
+
+
+def test_pattern_in_extended_txt_selects_whole_ids(monkeypatch):
+    monkeypatch.setattr(selection, "read_extended", lambda: {"a::some": "1|2", "a::all": ".*"})
+    tests = ["a::some[1]", "a::some[12]", "a::all", "a::all[1]", "a::other[1]"]
+
+    assert [*filter(selection.is_extended, tests)] == ["a::some[1]", "a::all", "a::all[1]"]
+
+
 def test_budget_goes_to_the_tests_with_the_cheapest_variants():
     costs = {"a::one": Cost(1), "a::slow": Cost(20), "a::many": Cost(30, variants=10)}
 
