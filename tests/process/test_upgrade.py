@@ -33,7 +33,13 @@ HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
 RELEASE = "6b86c63"  # the last one without watches and leases
 # The commit and the entry format of each release.
-EARLIER = {"0.4.0": ("e7efbc8d", 11), "0.5.0": ("bb1a3a88", 12), "0.6.0": ("8c86adee", 13), "0.7.0": ("105e7db8", 14)}
+EARLIER = {
+    "0.4.0": ("e7efbc8d", 11),
+    "0.5.0": ("bb1a3a88", 12),
+    "0.6.0": ("8c86adee", 13),
+    "0.7.0": ("105e7db8", 14),
+    "0.8.0": ("965082f4", 14),
+}
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
 LAST = max(EARLIER)
 MACHINES = {"accounts": "sqlite_machine:accounts", **ENGINES}
@@ -215,12 +221,13 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.parametrize(
     ("version", "kind", "shards"),
     [
-        ("0.7.0", "keys", None),
-        ("0.7.0", "keys", 3),
-        ("0.7.0", "accounts", None),
-        ("0.7.0", "plain", None),
-        ("0.7.0", "transactional", 3),
-        *variants.long(("0.6.0", "transactional", 3), ("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
+        ("0.8.0", "keys", None),
+        ("0.8.0", "keys", 3),
+        ("0.8.0", "accounts", None),
+        ("0.8.0", "plain", None),
+        ("0.8.0", "transactional", 3),
+        *variants.long(("0.7.0", "keys", 3), ("0.6.0", "transactional", 3)),
+        *variants.long(("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
     ],
 )
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
