@@ -1,5 +1,6 @@
 """Run the examples about clients and ports, and check the last line that each prints."""
 
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -47,3 +48,11 @@ def test_example_runs_and_prints_its_result(name: str) -> None:
 
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.splitlines()[-1] == LAST[name]
+
+
+def test_raft_host_keeps_its_state_through_a_snapshot_a_new_member_and_a_restart(capsys) -> None:
+    runpy.run_path(str(ROOT / "examples" / "raft_host.py"))
+
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0].startswith("d got a snapshot: one")
+    assert lines[-4:] == ["voters after a restart: b c d", *(f"{name} has: one two three four" for name in "bcd")]
