@@ -17,6 +17,7 @@ python tests/golden/make_directory.py tests/golden/frames-11 11
 python tests/golden/make_directory.py tests/golden/frames-12 12
 python tests/golden/make_directory.py tests/golden/frames-13 13
 python tests/golden/make_directory.py tests/golden/frames-14 14
+python tests/golden/make_directory.py tests/golden/frames-15 15
 """
 
 import json

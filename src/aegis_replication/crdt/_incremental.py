@@ -44,6 +44,11 @@ def with_context(replica: Replica, context: CausalContext) -> Replica:
     return replica._from_parts(replica._state_parts()._replace(context=context), replica.actor)
 
 
+def with_actor(replica: Replica, actor: str) -> Replica:
+    """Return a replica that takes over the state of `replica`, and makes its updates as `actor`."""
+    return replica._from_parts(replica._state_parts(), actor)
+
+
 def decode(encoded: bytes) -> Steps[Delta]:
     """Return `Delta.from_bytes(encoded)`."""
     name, body = open_envelope(encoded)

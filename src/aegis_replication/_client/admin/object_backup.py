@@ -10,6 +10,7 @@ from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.statuses import NodeStatus, ask_statuses
 from aegis_replication._core.protocol.backup_head import BackupHead
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication.errors import DeadlineExceeded, Unavailable
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.backup_file import BackupWriter
@@ -49,12 +50,18 @@ async def fetch_objects(exchange: Exchange, seconds: float) -> ObjectBackup:
         return ObjectBackup()
     why = next((f" ({each.error})" for each in nodes if each.error), "")
     failure: Exception = Unavailable(f"{_WHAT}: no node responds{why}. Nothing was written")
-    for holder in sorted(holders, key=lambda each: each.role != "leader"):  # a leader isn't cut off
+    for holder in sorted(holders, key=_rank):
         try:
             return await _fetch_from(exchange, holder, {each.node for each in holders}, seconds)
         except (Unavailable, DeadlineExceeded) as error:
             failure = error
     raise failure
+
+
+def _rank(holder: NodeStatus) -> tuple[bool, bool]:
+    """Return the sort key of a source. A node that is copying would refuse, and a leader isn't cut off."""
+    objects = parse_status(holder.report).objects
+    return bool(objects and objects.copying), holder.role != "leader"
 
 
 async def _fetch_from(

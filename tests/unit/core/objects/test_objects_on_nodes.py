@@ -19,6 +19,7 @@ from aegis_replication._client.objects import transfers
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.consensus.peer_info import HAS_OBJECTS
 from aegis_replication._core.objects.requests import Export, Leave, Listing, Open, Query, Update, Wait
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetNodeState
@@ -41,7 +42,7 @@ async def test_object_log_does_not_affect_node_status_or_leadership():
 
         await db.crdt("visits", PNCounter).increment()
 
-        assert node.engine.peer_info == before
+        assert node.engine.peer_info == msgspec.structs.replace(before, features=before.features | HAS_OBJECTS)
         assert not node.is_leader
         assert [*node.status()["groups"]] == ["1"]
         assert not any(str(OWN_GROUP) in figure.labels for figure in node_metrics(node))

@@ -24,6 +24,7 @@ ReadPieces: TypeAlias = Callable[[EntryId], Iterable[bytes]]
 """Returns the pieces of a snapshot of the own group."""
 
 _TERM: Final = 1  # of all entries: nobody else writes to this group
+_COPYING: Final = "copying"  # stands in place of a vote, which this group has no use for
 _encode: Final = msgspec.msgpack.Encoder().encode
 SNAPSHOT_HEAD: Final = _encode(("objects", 1, 0, 0))  # a snapshot's first piece: kind, format, and no sessions
 _PIECE_DECODER: Final = msgspec.msgpack.Decoder(Piece)
@@ -35,7 +36,7 @@ def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
 
 
 class ObjectLog:
-    """The durable log of an object store. Nothing is written before the first change."""
+    """The durable log of an object store. Nothing is written until the node learns of a change."""
 
     def __init__(self, node: NodeId, store: ObjectStore) -> None:
         self._node, self._store = node, store
@@ -56,6 +57,8 @@ class ObjectLog:
         self._saved_snapshot: SnapshotMeta | None = None  # on the disk, and not named in the log yet
         self.sent_bytes = 0  # of the messages to all peers
         self.damage: CorruptRecord | None = None  # what `load` had to leave out
+        self.lacks_copy = False  # whether the node has yet to complete its first copy; the next write stores a change
+        self._stored_lacks_copy = False
 
     # --- writing ---
 
@@ -101,7 +104,8 @@ class ObjectLog:
 
     def write(self, effects: Effects) -> None:
         """Ask the host to write the changes that were added since the last call."""
-        if self._records or self._next_effects.snapshot_requests or self._saved_snapshot:
+        has_new_state, self._stored_lacks_copy = self.lacks_copy != self._stored_lacks_copy, self.lacks_copy
+        if self._records or self._next_effects.snapshot_requests or self._saved_snapshot or has_new_state:
             saved, self._saved_snapshot = self._saved_snapshot, None
             self._last_write_number += 1
             self._index += 1
@@ -112,7 +116,8 @@ class ObjectLog:
             self._count_entry(entry)
             self._next_bytes += len(entry.frame)
             keep_from = min(saved.index, self._index - len(self._tail)) + 1 if saved else 0
-            state = HardState(_TERM) if self._last_write_number == 1 else None
+            vote = _COPYING if self.lacks_copy else None
+            state = HardState(_TERM, vote) if has_new_state or self._last_write_number == 1 else None
             effects.writes.append(LogWrite(OWN_GROUP, self._last_write_number, state, (entry,), keep_from, saved))
         if self._next_bytes:
             self._held.append((self._last_write_number, self._next_bytes, self._next_effects))
@@ -130,6 +135,15 @@ class ObjectLog:
     def on_persisted(self, number: int) -> None:
         """Note that write `number` and all before it are on disk."""
         self._durable_write_number = max(self._durable_write_number, number)
+
+    @property
+    def pending_write(self) -> int:
+        """The number of the write with which the store's current contents become durable."""
+        return self._last_write_number + bool(self._records)
+
+    def is_durable(self, number: int) -> bool:
+        """Return whether write `number` is on disk."""
+        return number <= self._durable_write_number
 
     def release(self) -> Iterator[Effects]:
         """Yield the replies, messages and snapshots that depend only on durable changes."""
@@ -172,6 +186,7 @@ class ObjectLog:
 
     def load(self, found: RecoveredGroup, pieces: ReadPieces) -> Work:
         """Load the store, omitting damaged records and those that depend on them. Raises IncompatibleVersion."""
+        self.lacks_copy = self._stored_lacks_copy = found.hard_state.voted_for == _COPYING
         saved = found.snapshot.index if found.snapshot else 0
         self._index = max(saved, found.entries[-1].index if found.entries else found.base.index)
         try:

@@ -101,15 +101,15 @@ class Waits:
 
     def _meets_goal(self, waiter: _Waiter, node: NodeId) -> bool:
         """Return whether `node` meets the goal of `waiter`."""
-        seen, peer = self._store.seen, self._gossip.peers.get(node)
+        seen = self._store.seen
         if node == self._node:
             return covers(seen, waiter.request.marks)
-        if peer is None or peer.answer.answer < waiter.question:
+        if (answer := self._gossip.answer_of(node, waiter.question)) is None:
             return False
         if waiter.request.goal == "spread":
-            return covers(peer.answer.seen, waiter.request.marks)
+            return covers(answer, waiter.request.marks)
         # Under load, this node may never catch up with the latest answer.
-        return covers(seen, waiter.answers.setdefault(node, peer.answer.seen))
+        return covers(seen, waiter.answers.setdefault(node, answer))
 
     def _end(self, waiter: _Waiter, answer: Answer) -> bool:
         """Answer a waiter, and return True."""

@@ -1,0 +1,180 @@
+"""Tests of what a node serves and reports while it lacks CRDT objects that its peers have."""
+
+import asyncio
+import shutil
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.replica.events import PeerRefused
+from aegis_replication.errors import Unavailable
+from tests.support.object_clusters import ObjectNodes, on_nodes
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+WAITING, READY = (True, True, True), (False, False, False)
+
+
+async def add_starved_node(cluster):
+    """Count 1000 visits, and return a new member that can't copy them."""
+    await cluster.counter().increment(1000, consistency="all")
+    cluster.starved = {f"n{len(cluster.nodes) + 1}"}
+    return await cluster.add_node()
+
+
+@on_nodes(1)
+async def test_new_node_refuses_the_calls_that_need_its_copy(cluster):
+    node, db = await add_starved_node(cluster), cluster.client(timeout=0.1)
+    visits, tags = db.crdt("visits", "PNCounter", node=node), db.crdt("tags", "ORSet", node=node)
+    await visits.increment()
+
+    for call in (
+        visits.value,
+        visits.delete_object,
+        lambda: visits.value(consistency="quorum"),
+        lambda: tags.remove("old"),
+        lambda: db.crdt("note", "Text", node=node).insert(0, "x"),
+        lambda: db.crdts(node=node),
+        lambda: db.export_crdts(node=node, consistency="one"),
+    ):
+        with pytest.raises(Unavailable, match="n2 hasn't copied the objects yet"):
+            await call()
+    cluster.starved = ()
+
+    assert await cluster.values() == {1001}
+
+
+@on_nodes(1)
+async def test_readiness_status_and_service_manager_wait_for_the_copy(cluster):
+    node = await add_starved_node(cluster)
+    await asyncio.sleep(4)
+    assert (cluster.signals("n1"), cluster.signals(node)) == (READY, WAITING)
+
+    cluster.starved = ()
+    await asyncio.sleep(2)
+
+    assert cluster.signals(node) == READY
+
+
+@on_nodes(1)
+async def test_client_with_only_the_address_of_a_new_node_reads_from_another(cluster):
+    node, db = await add_starved_node(cluster), cluster.client()
+    db._exchange.endpoints[:] = [node]
+
+    assert await db.crdt("visits", "PNCounter").value() == 1000
+
+
+@on_nodes()
+async def test_client_of_objects_outlives_the_only_node_that_it_was_given(cluster):
+    db = cluster.client()
+    db._exchange.endpoints[:] = ["n1"]
+    await db.crdt("visits", "PNCounter").increment(consistency="all")
+
+    await cluster.kill("n1")
+
+    assert await db.crdt("visits", "PNCounter").value() == 1
+
+
+@on_nodes(1)
+async def test_node_that_restarts_during_its_copy_serves_only_the_export_of_its_updates(cluster):
+    node = await add_starved_node(cluster)
+    await cluster.counter(node).increment()
+    await cluster.kill("n1")
+
+    await cluster.restart(node)
+
+    with pytest.raises(Unavailable, match="hasn't copied"):
+        await cluster.counter(node).value(timeout=0.2)
+    assert b"visits" in await cluster.client().export_crdts(node=node, consistency="one")
+    assert cluster.signals(node) == (True, True, False)
+
+
+@on_nodes(1)
+async def test_new_node_with_its_copy_serves_alone_after_a_restart(cluster):
+    await cluster.counter().increment(1000)
+    assert await cluster.counter(await cluster.add_node()).value() == 1000
+    await cluster.kill("n1")
+
+    await cluster.restart("n2")
+
+    assert await cluster.values() == {1000}
+
+
+@on_nodes(1)
+async def test_new_nodes_serve_their_own_updates_only_once_the_lost_holder_is_removed(cluster):
+    await add_starved_node(cluster)
+    cluster.starved = {"n2", "n3"}
+    await cluster.add_node()
+    await cluster.counter("n2").increment()
+    await cluster.kill("n1")
+    cluster.starved = ()
+
+    with pytest.raises(Unavailable, match="hasn't copied"):
+        await cluster.counter("n3").value(timeout=4)
+    await cluster.client().remove_node("n1")
+
+    assert await cluster.values() == {1}
+
+
+@on_nodes()
+async def test_restarted_node_serves_its_objects_and_is_ready_once_it_has_caught_up(cluster):
+    await cluster.counter().increment(consistency="all")
+    await cluster.kill("n3")
+    await cluster.counter("n1").increment()
+    cluster.starved = {"n3"}
+
+    await cluster.start("n3")
+    await asyncio.sleep(1)
+    assert (await cluster.counter("n3").value(), cluster.signals("n3")) == (1, WAITING)
+    cluster.starved = ()
+    await asyncio.sleep(2)
+    cluster.starved = {"n3"}
+    await cluster.counter("n1").increment()
+    await asyncio.sleep(2)
+
+    assert (await cluster.counter("n3").value(), cluster.signals("n3")) == (2, READY)
+
+
+@on_nodes()
+async def test_first_objects_of_a_cluster_make_no_node_unready(cluster):
+    assert cluster.signals("n3") == READY
+    cluster.starved = {"n3"}
+
+    await cluster.counter("n1").increment()
+    await asyncio.sleep(2)
+
+    assert not any(cluster.nodes["n3"].readiness().values())
+
+
+@pytest.mark.usefixtures("small_segments")
+def test_initial_voter_that_has_lost_its_disk_refuses_reads(tmp_path):
+    async def main():
+        async with ObjectNodes(3, seed=1, directory=tmp_path) as cluster:
+            await asyncio.sleep(0.5)
+            await cluster.counter().increment(consistency="all")
+            await cluster.kill("n1")
+            shutil.rmtree(tmp_path / "n1")
+            await cluster.start("n1")
+
+            with pytest.raises(Unavailable, match="use another node"):
+                await cluster.counter("n1").value(timeout=1)
+            assert await cluster.counter().value() == 1
+
+    run(main())
+
+
+def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_refuses_it():
+    async def main():
+        async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="alone") as db:
+            visits = db.crdt("visits", "PNCounter")
+            with pytest.raises(Unavailable, match="hasn't met its peers yet"):
+                await visits.value(timeout=0.1)
+            assert await visits.value() == 0
+
+            db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True)))
+
+            with pytest.raises(Unavailable, match="which its peers refuse"):
+                await visits.value(timeout=0.1)
+
+    run(main())
