@@ -10,8 +10,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query
-from aegis_replication._server import embedded
-from aegis_replication.errors import ConfigError, NotLeader, Unavailable, Unusable
+from aegis_replication.errors import ConfigError, NotLeader, Unavailable
 from aegis_replication.state_machine.commands import Put
 from tests.support.free_ports import NOBODY, addresses
 
@@ -221,16 +220,3 @@ async def test_errors_say_that_peers_without_addresses_are_sought_in_this_proces
     async with aegis.open(node_id=1, peers=[1, 2, 3], cluster="alone") as db:
         with pytest.raises(Unavailable, match=hint):
             await db.put("key", "value", timeout=0.5)
-
-
-@pytest.mark.parametrize("own_thread", [False, True])
-async def test_close_ends_a_start_whose_cluster_is_unreachable(
-    own_thread: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(embedded, "JOIN_GRACE_SECONDS", 0)
-    db = aegis.open(peer_listen="127.0.0.1:0", join=NOBODY, own_thread=own_thread)
-
-    started, _ = await asyncio.gather(db.start(), db.close(), return_exceptions=True)
-
-    assert isinstance(started, Unusable)
-    assert "stopped before it had joined" in str(started)

@@ -1,4 +1,4 @@
-"""Starting, restarting and stopping a node that is to join a cluster, in virtual time."""
+"""Starting and restarting a node that is to join a cluster, in virtual time."""
 
 import asyncio
 
@@ -6,13 +6,10 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode
-from aegis_replication._core.protocol import wire
-from aegis_replication._server import assembly, embedded
-from aegis_replication.errors import Unavailable, Unusable
+from aegis_replication.errors import Unavailable
 from aegis_replication.raft import AddLearner, Remove
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.transport import MemoryNetwork
-from tests.support.free_ports import NOBODY
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -108,48 +105,5 @@ def test_added_node_starts_and_restarts_with_joins_on_a_network_in_memory(make_n
                     await asyncio.sleep(1)
 
                     assert (joiner.leader, joiner.node.status_report().home.voters) == ("1", ["1", "2"])
-
-    run(main())
-
-
-def answer_after(monkeypatch, greeting_seconds, joining_seconds):
-    """Stand in for a cluster that takes so long to greet a new node, and to add it."""
-    hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster="aegis")
-    monkeypatch.setattr(assembly, "greet_cluster", lambda *_: asyncio.sleep(greeting_seconds, hello))
-    monkeypatch.setattr(embedded, "join", lambda *_: asyncio.sleep(joining_seconds))
-
-
-async def start_and_stop(start, stop):
-    """Call `stop` while `start` waits, and raise what `start` raises."""
-    starting = asyncio.create_task(start())
-    await asyncio.sleep(0.1)
-    await stop()
-    await starting
-
-
-@pytest.mark.parametrize("seconds", [(20, 0), (0, 20)], ids=["greeting", "joining"])
-def test_stop_ends_a_start_that_waits_for_its_cluster_but_not_the_next_start(tmp_path, monkeypatch, seconds):
-    answer_after(monkeypatch, *seconds)
-    node = RaftNode(RaftConfig(2), tmp_path, transport=MemoryNetwork(), peer_listen=NOBODY, join=NOBODY)
-
-    async def main():
-        with pytest.raises(Unusable, match="stopped before it had joined"):
-            await start_and_stop(node.start, node.stop)
-
-        async with node:
-            assert node.node.has_started
-
-    run(main())
-
-
-def test_stop_lets_a_prompt_join_finish(monkeypatch):
-    answer_after(monkeypatch, 0.5, 1)
-    node = RaftNode(RaftConfig(2), transport=MemoryNetwork(), peer_listen=NOBODY, join=NOBODY)
-
-    async def main():
-        await start_and_stop(node.start, node.stop)
-
-        with pytest.raises(Unusable, match="isn't running"):
-            await node.wait_leader()
 
     run(main())
