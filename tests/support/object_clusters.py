@@ -29,6 +29,12 @@ class ObjectNodes(aegis.LocalCluster):
         """Return a new client's handle of the counter "visits"."""
         return self.client().crdt("visits", kind, node=node)
 
+    def client_of(self, node):
+        """Return a client that was given only the address of `node`."""
+        db = self.client()
+        db._exchange.endpoints[:], db._exchange.addresses.given = [node], frozenset([node])
+        return db
+
     async def values(self, kind="PNCounter"):
         """Return the distinct values of the counter on the running nodes."""
         return {await self.counter(node, kind).value() for node in self.nodes}

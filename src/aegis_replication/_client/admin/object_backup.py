@@ -60,8 +60,7 @@ async def fetch_objects(exchange: Exchange, seconds: float) -> ObjectBackup:
 
 def _rank(holder: NodeStatus) -> tuple[bool, bool]:
     """Return the sort key of a source. A node that is copying would refuse, and a leader isn't cut off."""
-    objects = parse_status(holder.report).objects
-    return bool(objects and objects.copying), holder.role != "leader"
+    return bool(parse_status(holder.report).copying_objects), holder.role != "leader"
 
 
 async def _fetch_from(

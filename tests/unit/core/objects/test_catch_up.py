@@ -35,10 +35,13 @@ async def test_new_node_refuses_the_calls_that_need_its_copy(cluster):
         lambda: visits.value(consistency="quorum"),
         lambda: tags.remove("old"),
         lambda: db.crdt("note", "Text", node=node).insert(0, "x"),
+        lambda: db.crdt("map", "ORMap", node=node).at("open", "DWFlag").enable(),
+        lambda: db.crdt("admins", "RWSet", node=node).add("ada"),
+        lambda: db.crdt("title", "MVRegister", node=node).set("new"),
         lambda: db.crdts(node=node),
         lambda: db.export_crdts(node=node, consistency="one"),
     ):
-        with pytest.raises(Unavailable, match="n2 hasn't copied the objects yet"):
+        with pytest.raises(Unavailable, match="it hasn't copied the objects yet"):
             await call()
     cluster.starved = ()
 
@@ -58,17 +61,23 @@ async def test_readiness_status_and_service_manager_wait_for_the_copy(cluster):
 
 
 @on_nodes(1)
-async def test_client_with_only_the_address_of_a_new_node_reads_from_another(cluster):
-    node, db = await add_starved_node(cluster), cluster.client()
-    db._exchange.endpoints[:] = [node]
+async def test_client_with_only_the_address_of_a_new_node_uses_another_only_during_the_copy(cluster):
+    db = cluster.client_of(await add_starved_node(cluster))
 
-    assert await db.crdt("visits", "PNCounter").value() == 1000
+    async def read_twice():
+        for pause in (6, 0.1):
+            await asyncio.sleep(pause)
+            assert await db.crdt("visits", "PNCounter").value() == 1000
+        return db._object_calls.last_node
+
+    assert await read_twice() == "n1"
+    cluster.starved = ()
+    assert await read_twice() == "n2"
 
 
 @on_nodes()
 async def test_client_of_objects_outlives_the_only_node_that_it_was_given(cluster):
-    db = cluster.client()
-    db._exchange.endpoints[:] = ["n1"]
+    db = cluster.client_of("n1")
     await db.crdt("visits", "PNCounter").increment(consistency="all")
 
     await cluster.kill("n1")
@@ -148,7 +157,7 @@ async def test_first_objects_of_a_cluster_make_no_node_unready(cluster):
 
 
 @pytest.mark.usefixtures("small_segments")
-def test_initial_voter_that_has_lost_its_disk_refuses_reads(tmp_path):
+def test_initial_voter_that_has_lost_its_disk_refuses_reads_and_updates(tmp_path):
     async def main():
         async with ObjectNodes(3, seed=1, directory=tmp_path) as cluster:
             await asyncio.sleep(0.5)
@@ -157,8 +166,9 @@ def test_initial_voter_that_has_lost_its_disk_refuses_reads(tmp_path):
             shutil.rmtree(tmp_path / "n1")
             await cluster.start("n1")
 
-            with pytest.raises(Unavailable, match="use another node"):
-                await cluster.counter("n1").value(timeout=1)
+            for call in (cluster.counter("n1").increment, cluster.counter("n1").value):
+                with pytest.raises(Unavailable, match="another node"):
+                    await call(timeout=1)
             assert await cluster.counter().value() == 1
 
     run(main())
@@ -169,12 +179,12 @@ def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_
         async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="alone") as db:
             visits = db.crdt("visits", "PNCounter")
             with pytest.raises(Unavailable, match="hasn't met its peers yet"):
-                await visits.value(timeout=0.1)
+                await visits.increment(timeout=0.1)
             assert await visits.value() == 0
 
             db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True)))
 
-            with pytest.raises(Unavailable, match="which its peers refuse"):
+            with pytest.raises(Unavailable, match="its peers haven't admitted it"):
                 await visits.value(timeout=0.1)
 
     run(main())
