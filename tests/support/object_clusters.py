@@ -29,10 +29,10 @@ class ObjectNodes(aegis.LocalCluster):
         """Return a new client's handle of the counter "visits"."""
         return self.client().crdt("visits", kind, node=node)
 
-    def client_of(self, node):
-        """Return a client that was given only the address of `node`."""
+    def client_of(self, *nodes):
+        """Return a client that was given only the addresses of `nodes`."""
         db = self.client()
-        db._exchange.endpoints[:], db._exchange.addresses.given = [node], frozenset([node])
+        db._exchange.endpoints[:], db._exchange.addresses.given = nodes, frozenset(nodes)
         return db
 
     async def values(self, kind="PNCounter"):

@@ -85,6 +85,20 @@ async def test_client_of_objects_outlives_the_only_node_that_it_was_given(cluste
     assert await db.crdt("visits", "PNCounter").value() == 1
 
 
+@on_nodes()
+async def test_client_prefers_any_given_node_to_a_discovered_one(cluster):
+    db, served = cluster.client_of("n1", "n2"), []
+    await db.status()  # which connects to n3
+
+    for node in ("n1", "n2"):
+        await cluster.kill(node)
+        await db.crdt("visits", "PNCounter").value()
+        served.append(db._object_calls.last_node)
+        await cluster.start(node)
+
+    assert served == ["n2", "n1"]
+
+
 @on_nodes(1)
 async def test_node_that_restarts_during_its_copy_serves_only_the_export_of_its_updates(cluster):
     node = await add_starved_node(cluster)
