@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from unittest.mock import patch
 
 import pytest
 
@@ -138,6 +139,21 @@ async def test_new_nodes_serve_their_own_updates_only_once_the_lost_holder_is_re
     await cluster.client().remove_node("n1")
 
     assert await cluster.values() == {1}
+
+
+@on_nodes(1)
+async def test_new_node_waits_for_what_another_new_node_has_inherited(cluster):
+    await add_starved_node(cluster)
+    cluster.starved = {"n2", "n3"}
+    await cluster.add_node()
+    await asyncio.sleep(2)
+    cluster.starved = {"n3"}
+
+    with patch.object(cluster.nodes["n3"].engine.objects.gossip, "_on_seen"):  # n3 knows only that n2 was empty
+        await cluster.client().remove_node("n1")
+        await asyncio.sleep(4)
+
+    assert cluster.signals("n3")[:2] == (True, True)
 
 
 @on_nodes()
