@@ -4,6 +4,7 @@ A transaction writes its commit record together with its own keys, and recovery 
 Both require that key to be absent, so only one succeeds. docs/data-files.md describes the keys.
 """
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
@@ -34,6 +35,7 @@ ABORT_RECORDS_MAX: Final = 100
 """Abort records are removed this many at a time, because each removal makes the running transactions conflict."""
 
 _ABORT: Final = b"abort"
+_ID_POLL_SECONDS: Final = 0.02
 
 
 class LogKeys(NamedTuple):
@@ -78,12 +80,24 @@ class DecisionLog:
 
     @staticmethod
     async def _cluster_id(keys: LogKeys) -> str:
-        """Return the cluster id, which a restore changes. Raises IncompatibleVersion if the nodes report none."""
-        for _ in range(3):  # a new cluster may report its id just after its first reply
-            if keys.identity.cluster_id:
-                return f"{keys.identity.cluster_id:016x}"
-            await keys.read(Get(DECISIONS_PREFIX.encode()))
-        raise IncompatibleVersion("external resources need nodes that report their cluster id: upgrade the nodes")
+        """Return the cluster id, which a restore changes. A new cluster serves reads before it has committed one.
+
+        Raises Unavailable if the id doesn't come in time, and IncompatibleVersion if the nodes can't report it.
+        """
+        identity, now = keys.identity, asyncio.get_running_loop().time
+        deadline, contact = now() + keys.seconds, Get(DECISIONS_PREFIX.encode())
+        if not identity.cluster_id:
+            await keys.read(contact)  # connects to the leader, which reports the id as soon as it has one
+        while not identity.cluster_id:
+            if not identity.expects_id:
+                raise IncompatibleVersion(
+                    "external resources need nodes that report their cluster id: upgrade the nodes"
+                )
+            if now() >= deadline:
+                raise Unavailable("the cluster is new, and hasn't recorded its id yet; nothing was written: try again")
+            await asyncio.sleep(_ID_POLL_SECONDS)
+            await keys.read(contact)
+        return f"{identity.cluster_id:016x}"
 
     def xid(self, transaction: str, resource: str) -> Xid:
         """Return the xid of the part that `resource` has in `transaction`."""
