@@ -8,14 +8,18 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 
-def run_seeds(run_seed, description: str, **flags: str) -> int:
-    """Run the seeds that the arguments name, and return the exit code. `flags` describes the options of `run_seed`."""
+def run_seeds(run_seed, description: str, **flags: str | dict) -> int:
+    """Run the seeds that the arguments name, and return the exit code.
+
+    `flags` describes the options of `run_seed`: a switch by its help text, and any other by arguments for argparse.
+    """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--seed", type=int, default=7, help="the first seed")
     parser.add_argument("--runs", type=int, default=1, help="how many seeds; a single run prints its events")
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
-    for name, text in flags.items():
-        parser.add_argument(f"--{name.replace('_', '-')}", action="store_true", help=text)
+    for name, flag in flags.items():
+        options = {"action": "store_true", "help": flag} if isinstance(flag, str) else flag
+        parser.add_argument(f"--{name.replace('_', '-')}", **options)
     given = parser.parse_args()
     if min(given.runs, given.jobs) < 1:
         parser.error("give at least one run and one job")
