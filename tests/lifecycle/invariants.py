@@ -1,4 +1,4 @@
-"""The invariants of safety. Those of progress are the operator's waits, each of which has to end in time."""
+"""The invariants of the cluster itself. Each workload has further ones."""
 
 from collections.abc import Collection
 from typing import Any
@@ -7,11 +7,17 @@ from aegis_replication._base.ids import DATA_GROUP, FIRST_SHARD
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol.management import ShardOverview
-from aegis_replication.simulation.checkers import linearizability
-from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation
-from tests.lifecycle.clients import History
 from tests.lifecycle.processes import CURRENT, Process
-from tests.lifecycle.record import Record
+from tests.lifecycle.record import Invariant, Record
+
+ONE_LEADER = Invariant("one leader a term")
+EQUAL_ENTRIES = Invariant("committed entries are equal")
+NOTHING_RAISES = Invariant("nothing raises")
+STEPS_FINISH = Invariant("each step finishes")
+ROLES_KEPT = Invariant("members keep their roles")
+FORMAT_HELD = Invariant("format_highest holds the format back")
+CHANGE_COMMITTED = Invariant("a finished change is committed")
+USERS_IN_FORCE = Invariant("users stay in force")
 
 
 class RaftInvariants:
@@ -40,9 +46,7 @@ class RaftInvariants:
         if raft.is_leader:
             own = f"{raft.node} on {process.disks[0].path}"
             if (first := self._leaders.setdefault((raft.group, raft.term), own)) != own:
-                self._record.violate(
-                    "one leader a term", f"{first} and {own} lead group {raft.group} in term {raft.term}"
-                )
+                self._record.violate(ONE_LEADER, f"{first} and {own} lead group {raft.group} in term {raft.term}")
             if raft.group == DATA_GROUP and raft.log.committed > self._committed:
                 self._committed = raft.log.committed
                 self.committed_members = raft.configurations.before(self._committed + 1)
@@ -50,9 +54,7 @@ class RaftInvariants:
             content = entry.term, entry.kind, bytes(entry.payload)
             is_excused = entry.index == 1 and raft.group < FIRST_SHARD and self.may_first_entries_differ
             if self._entries.setdefault((raft.group, entry.index), content) != content and not is_excused:
-                self._record.violate(
-                    "committed entries are equal", f"entry {entry.index} of group {raft.group} differs on {raft.node}"
-                )
+                self._record.violate(EQUAL_ENTRIES, f"entry {entry.index} of group {raft.group} differs on {raft.node}")
         view = raft.configuration_index, raft.is_leader
         if self._views.setdefault((process, raft.group), view) != view:
             self._views[process, raft.group] = view
@@ -80,28 +82,3 @@ def unreported_exposures(overview: ShardOverview, catalog_voters: Collection[str
 
 def _survives(voters: Collection[str], lost: set[str]) -> bool:
     return 2 * len({*voters} - lost) > len(voters)
-
-
-def check_histories(histories: list[History], record: Record) -> None:
-    """Check that the calls to each cluster are linearizable. With a last read of each key, that finds lost writes.
-
-    A value that a cluster has inherited counts as its first write, and as a read of the cluster before it.
-    """
-    inheritance: list[Operation] = []
-    for history in reversed(histories):
-        calls = [*history.calls, *inheritance]
-        written = {each.action[1] for each in calls if each.action[0] == "put"}
-        reads = [each for each in calls if each.action[0] == "get"]
-        inherited = {each.key: each.result for each in reads if each.result not in written}
-        if history is not histories[0]:
-            calls += [Operation("the start", key, ("put", value), -1, 0, True) for key, value in inherited.items()]
-        # Values are unique, so an unanswered write that nobody has read explains nothing, and only slows the search.
-        seen = {each.result for each in reads}
-        calls = [each for each in calls if each.returned != NEVER_RETURNED or each.action[1] in seen]
-        if anomaly := linearizability.check(calls):
-            record.violate("calls are linearizable", str(anomaly))
-        inheritance = [
-            Operation("the next cluster", key, ("get",), *history.inherited_from, value)
-            for key, value in inherited.items()
-            if value or not history.may_lack_keys
-        ]

@@ -16,9 +16,12 @@ from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import AegisError
 from tests.lifecycle.disks import Disk
 from tests.lifecycle.plan import Plan
-from tests.lifecycle.processes import Process, after, spawn
-from tests.lifecycle.record import Record
+from tests.lifecycle.processes import Process, after, now, spawn
+from tests.lifecycle.record import Invariant, Record
 
+NO_NODE_FAILS = Invariant("no node fails")
+
+TOKEN = "0123456789abcdef" * 4  # of the admin. Every client has it from the start: a cluster without users ignores it
 STOP_SECONDS = 5.0  # after which the service manager kills a node that it has asked to stop
 
 
@@ -68,6 +71,7 @@ class Nodes:
         self.all: list[Node] = []
         self.flags: dict[str, Any] = {"state_machine": plan.state_machine}  # of every node
         self.on_event: Callable[[str, Process], None] = lambda kind, process: None
+        self.changed_at = 0.0  # when a node has last been started or stopped
         self._plan, self._record, self._random = plan, record, random
         self._ports, self._disks = count(7480, 10), count(1)
 
@@ -113,6 +117,7 @@ class Nodes:
         self._run(node, flags)
 
     def _run(self, node: Node, flags: dict[str, Any]) -> None:
+        self.changed_at = now()
         node.process = process = self.new_process(node.name, [node.disk])
         spawn(self._serve(node, flags, process), process)
         spawn(self._restart_after_exit(node, flags, process))
@@ -127,7 +132,7 @@ class Nodes:
         except AegisError as raised:
             error = f"{type(raised).__name__}: {raised}"
         if error and not process.is_dead:
-            self._record.violate("no node fails", f"{node.name}: {error}")
+            self._record.violate(NO_NODE_FAILS, f"{node.name}: {error}")
         process.kill()
 
     async def _restart_after_exit(self, node: Node, flags: dict[str, Any], process: Process) -> None:
@@ -145,6 +150,7 @@ class Nodes:
             process.stop.set()
             after(0 if is_killed else STOP_SECONDS, process.kill)
             await process.exited.wait()
+            self.changed_at = now()
 
 
 def _command_line(flags: dict[str, Any]) -> str:

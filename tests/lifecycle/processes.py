@@ -6,11 +6,11 @@ from contextvars import Context, ContextVar
 from typing import Any
 
 CURRENT: ContextVar["Process | None"] = ContextVar("process", default=None)
-"""The running process. It is None for the operator, the clients and the faults, which never fail."""
+"""The running process. It is None for the operator and the faults, which never fail."""
 
 
 class Process:
-    """One run of a node or of an offline tool. Its callbacks wait while it is paused, and never run once it is dead."""
+    """One run of a node, a tool or a program. Its callbacks wait while it is paused, and never run once it is dead."""
 
     def __init__(self, name: str, disks: Sequence[Any], on_event: Callable[[str, "Process"], None]) -> None:
         self.name, self.disks, self._on_event = name, disks, on_event
@@ -84,3 +84,8 @@ def spawn(work: Coroutine[Any, Any, Any], process: Process | None = None) -> asy
 def after(seconds: float, call: Callable[..., object], *arguments: Any) -> None:
     """Call `call` later, whatever happens to the current process."""
     asyncio.get_running_loop().call_later(seconds, call, *arguments, context=Context())
+
+
+def now() -> float:
+    """Return the virtual time in seconds."""
+    return asyncio.get_running_loop().time()

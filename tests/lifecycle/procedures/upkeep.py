@@ -1,13 +1,38 @@
-"""Changes that keep the members: addresses, stores, the entry format, users and leases."""
+"""Changes that keep the members: restarts, addresses, stores, the entry format, users, leases and exports."""
 
+import asyncio
 from pathlib import Path
 
 import aegis_replication as aegis
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import InvalidCommand, Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
-from tests.lifecycle.clients import TOKEN
+from tests.lifecycle.nodes import TOKEN
 from tests.lifecycle.operator import Operator
 from tests.lifecycle.procedures.registry import procedure
+
+
+@procedure(weight=0.5)
+async def wait(op: Operator) -> None:
+    """Let time pass, in which garbage is collected, leases are renewed, and clients discover nodes."""
+    op.begin("Wait")
+    await asyncio.sleep(op.random.uniform(5, 10))
+
+
+@procedure(lambda op: len(op.members) > 1, weight=0.3)
+async def ride_out_partition(op: Operator) -> None:
+    """Do nothing while a node is cut off from the others."""
+    op.begin("Wait for the network")
+    op.faults.cut_off([op.random.choice(op.members)], seconds := op.random.uniform(2, 5))
+    await asyncio.sleep(seconds + 0.5)
+
+
+@procedure(weight=0.5)
+async def restart_all(op: Operator) -> None:
+    """Restart the nodes one by one, as for a change of settings."""
+    op.begin("Restart all nodes")
+    for node in op.members:
+        await op.wait_for_health()
+        await op.restart(node)
 
 
 @procedure()
@@ -87,3 +112,19 @@ async def set_leases(op: Operator) -> None:
     is_on = op.random.random() < 0.8
     op.begin("Set read leases")
     await op.run(f"aegis cluster lease {'on' if is_on else 'off'}", lambda db: db.set_lease(is_on))
+
+
+@procedure(lambda op: "objects" in op.plan.workloads, weight=2)
+async def export_objects(op: Operator) -> None:
+    op.begin("Export the objects")
+    file = f"{len(op.exports)}.objects"
+    op.exports[file] = await op.run(f"aegis crdt export {file}", lambda db: db.export_crdts())
+
+
+@procedure(lambda op: op.exports, weight=4)
+async def import_objects(op: Operator) -> None:
+    """Import an earlier export, perhaps of an earlier cluster. After a garbage collection, that may be refused."""
+    op.begin("Import objects")
+    file, export = op.random.choice([*op.exports.items()])
+    result = await op.run(f"aegis crdt import {file}", lambda db: db.import_crdts(export), ends_with=InvalidCommand)
+    op.record.counts[f"{'refused' if result is None else 'done'}: aegis crdt import"] += 1

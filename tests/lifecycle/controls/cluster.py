@@ -1,50 +1,25 @@
-"""The controls: faults that the product once had. The random operator has to find each of them again."""
+"""The controls for the invariants of the cluster itself. Each search puts back a fault that the product once had."""
 
-from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from aegis_replication._client.admin import members
-from aegis_replication._core.consensus import membership
+from aegis_replication._client.admin.backup import BackupClient
+from aegis_replication._core.consensus import config, membership
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.replication import Replication
 from aegis_replication._core.replica import administration
 from aegis_replication._core.sharding import overview
 from aegis_replication._core.sharding.catalog_voters import VoterChoice
-from aegis_replication._server import joining_role
-from aegis_replication._server.node import machine_files
-from aegis_replication.simulation.mutants import MUTANTS
-from aegis_replication.simulation.mutants.mutant import Patch, around, instead
-from tests.lifecycle.plan import ENGINES, TIMEOUTS, Plan
-
-
-class Control(NamedTuple):
-    """A fault. Its search is confined to a birth, some procedures and some faults, so that it takes few seeds."""
-
-    patches: list[Patch]
-    birth: str
-    procedures: str
-    faults: str
-    violates: str  # a pattern for the invariant
-    seeds_max: int  # within which it has to be found
-    seed: int  # that found it last, and is tried first
-    plan: dict[str, Any] = {}  # noqa: RUF012  # further fields of Plan
-
-    def confine(self, plan: Plan) -> Plan:
-        """Return `plan` with this control's faults, the memory store, and appends of one entry."""
-        fields = {"faults": self.faults.split(), "stores": ["memory"], "raft": TIMEOUTS | {"append_bytes_max": 1}}
-        return replace(plan, **fields | self.plan)
-
-    def inject(self, stack: ExitStack) -> None:
-        for patch in self.patches:
-            stack.enter_context(patch.applied())
-
-
-def _mutants(*names: str) -> list[Patch]:
-    """Return the patches of these mutants of the simulator."""
-    by_name = {mutant.name: mutant for mutant in MUTANTS}
-    return [patch for name in names for patch in by_name[name].patches]
+from aegis_replication._server import joining, joining_role
+from aegis_replication._server.node import guard, machine_files
+from aegis_replication.log import FORMAT_HIGHEST
+from aegis_replication.simulation.mutants.mutant import around, instead
+from tests.lifecycle import invariants
+from tests.lifecycle.controls.control import Control, Search, mutants, off
+from tests.lifecycle.nodes import NO_NODE_FAILS
+from tests.lifecycle.plan import ENGINES, TIMEOUTS
+from tests.lifecycle.workloads.keys import LINEARIZABLE
 
 
 def _send_before_commit(send_entries: Any, replication: Replication, peer: str, progress: Any, *rest: Any) -> bool:
@@ -60,21 +35,16 @@ def _read_zeros_as_kind(marker: Path) -> str:
     return marker.read_text("utf-8") if marker.exists() else ""
 
 
-SECOND_LEADER = "one leader a term|committed entries are equal|calls are linearizable"
-OUTAGE = "each step finishes"
+def _join_as_learner(ask_to_join: Any, node: Any, database: Any, *, is_learner: bool) -> Any:
+    return ask_to_join(node, database, is_learner=True)
+
+
+SECOND_LEADER = f"{invariants.ONE_LEADER}|{invariants.EQUAL_ENTRIES}|{LINEARIZABLE}"
+OUTAGE = invariants.STEPS_FINISH
 
 CONTROLS = {
-    "vote_belongs_to_name": Control(
-        _mutants("vote_belongs_to_name"),
-        birth="embed",
-        procedures="join_two replace_disk",
-        faults="kill pause",
-        violates=SECOND_LEADER,
-        seeds_max=20,
-        seed=3,
-    ),
-    "first_entry_gives_a_vote": Control(
-        _mutants("joiner_passes_for_founder", "first_entries_elect"),
+    "vote_belongs_to_name": Search(
+        mutants("vote_belongs_to_name"),
         birth="embed",
         procedures="join_two replace_disk",
         faults="kill pause",
@@ -82,34 +52,43 @@ CONTROLS = {
         seeds_max=20,
         seed=2,
     ),
-    "shard_elects_by_its_first_entries": Control(
-        _mutants("known_committed_told_late"),
+    "first_entry_gives_a_vote": Search(
+        mutants("joiner_passes_for_founder", "first_entries_elect"),
+        birth="embed",
+        procedures="join_two replace_disk",
+        faults="kill pause",
+        violates=SECOND_LEADER,
+        seeds_max=20,
+        seed=0,
+    ),
+    "shard_elects_by_its_first_entries": Search(
+        mutants("known_committed_told_late"),
         birth="found_with_shards",
         procedures="join move",
         faults="kill",
         violates=SECOND_LEADER,
         seeds_max=80,
-        seed=12,
+        seed=27,
     ),
-    "announced_address_is_forgotten": Control(
+    "announced_address_is_forgotten": Search(
         [instead(ReplicaState, "remember_address", lambda state, node, peer_info: None)],
         birth="embed",
         procedures="replace",
         faults="drop_connections",
-        violates=f"{OUTAGE}|no node fails.*got no connection",
+        violates=f"{OUTAGE}|{NO_NODE_FAILS}.*got no connection",
         seeds_max=20,
         seed=0,
     ),
-    "late_founder_has_no_address": Control(
+    "late_founder_has_no_address": Search(
         [instead(membership, "add_listed_addresses", lambda configuration, listed: configuration)],
         birth="found_without_third",
-        procedures="",
+        script="set_leases",
         faults="pause",
         violates=OUTAGE,
         seeds_max=40,
-        seed=6,
+        seed=8,
     ),
-    "replace_returns_before_its_commit": Control(
+    "replace_returns_before_its_commit": Search(
         [
             instead(members, "_is_committed_voter", _is_listed_as_voter),
             instead(administration, "_is_in_joint_change", lambda raft: raft.configuration.is_joint),
@@ -117,20 +96,20 @@ CONTROLS = {
         birth="embed",
         procedures="replace",
         faults="kill",
-        violates="a finished change is committed",
+        violates=invariants.CHANGE_COMMITTED,
         seeds_max=40,
-        seed=12,
+        seed=4,
     ),
-    "join_trusts_an_uncommitted_entry": Control(
+    "join_trusts_an_uncommitted_entry": Search(
         [around(Replication, "_send_entries", _send_before_commit)],
         birth="found",
         procedures="join remove",
         faults="partition",
         violates=OUTAGE,
         seeds_max=80,
-        seed=3,
+        seed=4,
     ),
-    "catalog_ignores_hosts": Control(
+    "catalog_ignores_hosts": Search(
         [
             instead(joining_role, "is_vote_needed", lambda site, voters: False),
             instead(VoterChoice, "next_step", lambda *_: None),
@@ -142,9 +121,9 @@ CONTROLS = {
         violates=f"{OUTAGE}.*the catalog wouldn't survive",
         seeds_max=20,
         seed=0,
-        plan={"sites": [(host, "") for host in "abc"]},
+        sites=[(host, "") for host in "abc"],
     ),
-    "recorded_kind_is_not_flushed": Control(
+    "recorded_kind_is_not_flushed": Search(
         [
             instead(machine_files, "sync_descriptor", lambda descriptor: None),
             instead(machine_files, "_read_kind", _read_zeros_as_kind),
@@ -152,9 +131,26 @@ CONTROLS = {
         birth="found",
         procedures="join_two",
         faults="cut_power",
-        violates="no node fails",
+        violates=NO_NODE_FAILS,
         seeds_max=20,
-        seed=1,
-        plan={"state_machine": ENGINES[0]},
+        seed=3,
+        state_machine=ENGINES[0],
     ),
+    "reply_before_commit": Control(
+        mutants("reply_before_commit"), invariants.EQUAL_ENTRIES, "keys", "ride_out_partition " * 12, founders=3
+    ),
+    "joiner_stays_a_learner": Control(
+        [around(joining, "_ask_to_join", _join_as_learner)], invariants.ROLES_KEPT, "keys", "join_two"
+    ),
+    "format_highest_is_ignored": Control(
+        [off(config, "_checked_format", FORMAT_HIGHEST)],
+        invariants.FORMAT_HELD,
+        "keys",
+        "join",
+        raft=TIMEOUTS | {"format_highest": FORMAT_HIGHEST - 1},
+    ),
+    "stranger_is_admitted": Control(
+        [off(guard.Guard, "identify", guard._ANONYMOUS_RIGHTS)], invariants.USERS_IN_FORCE, "keys", "add_users"
+    ),
+    "backup_is_not_written": Control([off(BackupClient, "backup")], invariants.NOTHING_RAISES, "keys", "restore"),
 }

@@ -1,12 +1,14 @@
-"""The storage engine of the runs that have one, in a plain and a transactional form. It maps keys to values."""
+"""The storage engine of the runs that have one, in a plain and a transactional form. It has values and accounts."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from aegis_replication.errors import CommandFailed
 from aegis_replication.storage_engine import (
     Command,
     Query,
@@ -17,6 +19,15 @@ from aegis_replication.storage_engine import (
     handles,
 )
 
+AMOUNT_MAX = 90  # a handler refuses a larger credit
+
+
+class Statement(NamedTuple):
+    """The state of an account."""
+
+    balance: int
+    counts: dict[int, int]  # how often each transfer was booked
+
 
 class Put(Command[None], frozen=True, tag=1):
     key: ShardKey[str]
@@ -25,6 +36,18 @@ class Put(Command[None], frozen=True, tag=1):
 
 class Get(Query[bytes | None], frozen=True, tag=2):
     key: ShardKey[str]
+
+
+class Book(Command[None], frozen=True, tag=3):
+    account: ShardKey[str]
+    transfer: int
+    amount: int
+
+
+class Show(Command[Statement], frozen=True, tag=4):
+    """Reads an account. It is a command, because a transaction takes no queries."""
+
+    account: ShardKey[str]
 
 
 class Registers(StorageEngine, Splittable):
@@ -41,6 +64,27 @@ class Registers(StorageEngine, Splittable):
     @handles(Get)
     def get(self, query: Get) -> bytes | None:
         return self.values.get(query.key)
+
+    @handles(Book)
+    def book(self, command: Book) -> None:
+        if command.amount > AMOUNT_MAX:
+            raise CommandFailed("TooMuch", "the amount is too large")
+        balance, counts = self.show(Show(command.account))
+        counts[command.transfer] = counts.get(command.transfer, 0) + 1
+        self.values[command.account] = msgspec.msgpack.encode((balance + command.amount, counts))
+
+    @handles(Show)
+    def show(self, command: Show) -> Statement:
+        stored = self.values.get(command.account)
+        return msgspec.msgpack.decode(stored, type=Statement) if stored else Statement(0, {})
+
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        values = dict(self.values)
+        try:
+            yield
+        finally:
+            self.values = values
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode((self.values, self.metadata))
@@ -82,6 +126,11 @@ class DurableRegisters(Registers, TransactionalEngine):
         _sync(temporary)
         temporary.replace(self.path)
         _sync(self.path.parent)
+
+
+def value_at(position: int) -> bytes:
+    """Return the unique value that is written at a position of the record."""
+    return b"value %06d" % position
 
 
 def _sync(path: Path) -> None:

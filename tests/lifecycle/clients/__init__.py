@@ -1,0 +1,10 @@
+"""The parts from which the workloads are built.
+
+| Module | Contents |
+| --- | --- |
+| `workload` | the base class |
+| `programs` | long-lived processes, each with one client |
+| `bank`, `books` | the tellers and the model of the workloads that move money |
+| `object_model`, `object_copies` | the values that CRDT objects must have, and the disks that must hold them |
+| `object_limits` | patches that make a few objects slow to copy, and quick to collect |
+"""
