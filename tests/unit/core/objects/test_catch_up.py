@@ -9,7 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.events import PeerRefused
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import Refused, Unavailable
 from tests.support.object_clusters import ObjectNodes, on_nodes
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -84,6 +84,18 @@ async def test_client_of_objects_outlives_the_only_node_that_it_was_given(cluste
     await cluster.kill("n1")
 
     assert await db.crdt("visits", "PNCounter").value() == 1
+
+
+@on_nodes(2)
+async def test_client_raises_refused_if_only_a_discovered_node_of_another_cluster_answers(cluster):
+    db = cluster.client_of("n1")
+    await db.crdt("visits", "PNCounter").increment(consistency="all")
+    await cluster.kill("n1")
+
+    db._exchange.links.identity.cluster_id += 1  # as after a recovery from n2
+
+    with pytest.raises(Refused):
+        await db.crdt("visits", "PNCounter").value(timeout=1)
 
 
 @on_nodes()
