@@ -216,7 +216,8 @@ def test_initial_voter_that_has_lost_its_disk_refuses_reads_and_updates(tmp_path
     run(main())
 
 
-def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_refuses_it():
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_refuses_it(is_sharded):
     async def main():
         async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="alone") as db:
             visits = db.crdt("visits", "PNCounter")
@@ -224,7 +225,7 @@ def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_
                 await visits.increment(timeout=0.1)
             assert await visits.value() == 0
 
-            db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True)))
+            db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True, is_sharded=is_sharded)))
 
             with pytest.raises(Unavailable, match="its peers haven't admitted it"):
                 await visits.value(timeout=0.1)
