@@ -33,6 +33,7 @@ class LargeRequests:
         self.bytes_max = bytes_max  # that may be in progress
         self.under_way = 0  # bytes of large requests that are read or not answered yet
         self.arriving: set[ClientShare] = set()  # whose large request is coming in
+        self.overdue: dict[ClientShare, int] = {}  # those of them that were given more time, with their full sizes
         self.is_reading_paused = False  # nothing more is read of these until the node has taken a turn
         self.keepalive_clients: set[ClientShare] = set()  # whose clients wait for an answer, and get keepalives
         self._queue: deque[tuple[ClientShare, int]] = deque()  # who waits, with the size of the next request
@@ -176,6 +177,19 @@ class ClientShare:
         self.arriving = count
         self._port_requests.count(-freed)
 
+    def reserve_as_overdue(self, size: int) -> bool:
+        """Move the arriving request of `size` bytes to a second budget, and return whether it fits there.
+
+        It may take minutes, for which the requests of faster clients must not wait.
+        """
+        overdue = self._port_requests.overdue
+        if self.arriving and self not in overdue:
+            if overdue and sum(overdue.values()) + size > self._port_requests.bytes_max:
+                return False
+            overdue[self] = size
+            self.shrink_reservation(1)  # 0 would mean that nothing arrives
+        return True
+
     def end(self) -> None:
         """Release all capacity, because the connection has ended."""
         if self.is_waiting:
@@ -187,6 +201,7 @@ class ClientShare:
     def _set_arriving_bytes(self, size: int) -> None:
         """Note that `size` bytes of a large request are coming in; 0: none are."""
         self.arriving = size
+        self._port_requests.overdue.pop(self, None)
         if size:
             self._port_requests.arriving.add(self)
         else:
