@@ -20,6 +20,7 @@ class Transition(msgspec.Struct, frozen=True):
     leader: NodeId | None = None
     force: bool = False  # of a candidate: the leader itself asked for it
     redeliver: bool = False  # hand the message that caused this to the new role too
+    ballots: dict[NodeId, bool] | None = None  # of a candidacy that has timed out in the current term
 
 
 def to_follower(leader: NodeId | None, why: str, *, redeliver: bool = False) -> Transition:

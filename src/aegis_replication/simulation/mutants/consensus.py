@@ -7,6 +7,7 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus import candidate, quorum, replica_state, voting
+from aegis_replication._core.consensus.candidate import PreCandidate
 from aegis_replication._core.consensus.contact import HeartbeatRounds
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.follower import Follower
@@ -86,7 +87,16 @@ bugs.add(
     "election_outruns_disk",
     "the election timeout ignores how long a vote takes to flush",
     instead(replica_state, "_ELECTION_STRETCH_MAX", 1.0),
+    instead(voting, "awaits_election", lambda state: False),
+    instead(PreCandidate, "_count_late_vote", lambda role, voter: None),
 )
+
+
+@bugs.around(PreCandidate, "_count_late_vote")
+def late_votes_elect_twice(count: Any, role: PreCandidate, voter: NodeId) -> Any:
+    """Late votes count although the candidacy has ended, so a node can lead a term twice."""
+    role._ballots = role._ballots or {}
+    return count(role, voter)
 
 
 # --- the log --------------------------------------------------------------------------------------------------------

@@ -1,0 +1,67 @@
+"""The followers that answer heartbeats, but are slow to acknowledge entries, because of their disks or links."""
+
+from typing import Final, NamedTuple
+
+from aegis_replication._base.ids import GroupId, NodeId
+
+SLOW_MS: Final = 300.0
+"""A shorter delay of an acknowledgement isn't recorded."""
+
+REMEMBERED_MS: Final = 15_000.0
+_DEMAND_MS: Final = 3_000.0  # after which a group that has logged nothing gives up its share of the bandwidth
+
+SLOW_DISKS_TIMEOUTS: Final = 24
+"""How many election timeouts a leader or an election waits at most for slow disks: two flushes of 3.6 s by default."""
+
+
+class _Demand(NamedTuple):
+    """A group's use of saturated links."""
+
+    bytes_per_ms: float
+    waiting_bytes: int
+    at_ms: float
+
+
+class SlowPeers:
+    """The recent delays of a node's peers. Its groups share this, because they share each peer's disk and link."""
+
+    def __init__(self) -> None:
+        self.delays: dict[NodeId, tuple[float, float]] = {}  # each peer's longest, and when it is forgotten
+        self.saturated_ms: dict[NodeId, float] = {}  # when each last reported that this node's data only trickles in
+        self._demands: dict[GroupId, _Demand] = {}  # of the groups that have recently lacked bandwidth
+
+    def record(self, peer: NodeId, delay_ms: float, now_ms: float) -> None:
+        """Record that `peer` has owed an acknowledgement for `delay_ms`. A much shorter delay prolongs no long one."""
+        earlier_ms = self.delay_ms(peer, now_ms)
+        if delay_ms >= max(SLOW_MS, earlier_ms / 2):
+            self.delays[peer] = max(delay_ms, earlier_ms), now_ms + REMEMBERED_MS
+
+    def delay_ms(self, peer: NodeId, now_ms: float) -> float:
+        """Return the longest recent delay of `peer`, or 0 if it hasn't been slow."""
+        delay_ms, until_ms = self.delays.get(peer, (0.0, now_ms))
+        if now_ms < until_ms:
+            return delay_ms
+        self.delays.pop(peer, None)
+        return 0.0
+
+    def forget(self, peer: NodeId) -> None:
+        """Forget a peer whose connection has ended."""
+        self.saturated_ms.pop(peer, None)
+        self.delays.pop(peer, None)
+
+    def lacks_bandwidth(self, voters: tuple[NodeId, ...], now_ms: float) -> bool:
+        """Return whether each majority of `voters` needs a link that has recently been saturated."""
+        self.saturated_ms = {peer: ms for peer, ms in self.saturated_ms.items() if now_ms - ms < REMEMBERED_MS}
+        return 2 * len(self.saturated_ms.keys() & voters) >= len(voters)
+
+    def share_bandwidth(self, group: GroupId, bytes_per_ms: float, waiting_bytes: int, now_ms: float) -> float:
+        """Record a group's latest rate, and return its share of all groups' rates, so that all queues take as long."""
+        self._demands = {other: each for other, each in self._demands.items() if now_ms - each.at_ms < _DEMAND_MS}
+        self._demands[group] = _Demand(bytes_per_ms, waiting_bytes, now_ms)
+        demands = self._demands.values()
+        return sum(each.bytes_per_ms for each in demands) * waiting_bytes / sum(each.waiting_bytes for each in demands)
+
+    def majority_delay_ms(self, voters: tuple[NodeId, ...], without: NodeId, now_ms: float) -> float:
+        """Return the delay of the quickest majority of `voters` that lacks the node `without`, or else of the rest."""
+        delays = sorted(self.delay_ms(each, now_ms) for each in voters if each != without)
+        return max(delays[: len(voters) // 2 + 1], default=0.0)
