@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
@@ -13,6 +14,7 @@ from aegis_replication._core.protocol.wire import (
     PING,
     REFUSED_WHEN_FULL,
     REPLY,
+    REQUEST_START,
     Hello,
     choose_version,
     encode_hello,
@@ -35,6 +37,7 @@ PING_REQUEST: Final = 2**64 - 1  # the request number of pings; requests are num
 # Each part costs the nodes a round of messages, and a part with writes also a flush. Smaller parts gain less than that.
 _FLUSH_BATCH_MIN: Final = 32
 _COMMAND_FLUSH_BATCH_MIN: Final = 128
+_WRITE_BYTES: Final = 256 * 1024
 _PING_PACKET: Final = encode_request(PING, 0, PING_REQUEST, b"")
 _PING_REPLY_START: Final = bytes([REPLY]) + PING_REQUEST.to_bytes(8, "little")
 _REPLY_EXTRA_BYTES: Final = 64 * 1024  # that a reply adds to the largest request or value, at the most
@@ -169,6 +172,9 @@ class TcpClientConnection(WatchedProtocol):
         # Done at the end of the handshake. Raises Refused, ProtocolError or Unavailable when that fails.
         self.handshake: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queued_requests: list[bytes] = []  # of this turn of the event loop
+        self._queued_bytes = 0
+        self._held_requests: deque[bytes] = deque()  # of earlier turns, while the socket is full
+        self._is_write_paused = False
         self._unanswered_count = 0  # requests that were written and have no reply yet
         self._part_size = _FLUSH_BATCH_MIN  # so many requests are written without waiting for the end of the turn
         self._is_closed = False
@@ -176,12 +182,13 @@ class TcpClientConnection(WatchedProtocol):
 
     def send(self, packet: bytes) -> None:
         """Send a request packet, or drop it if the connection is lost. Raises LimitExceeded above the node's limit."""
-        if len(packet) - LENGTH.size > self.hello.limits.request_bytes:
-            raise LimitExceeded("a request", len(packet) - LENGTH.size, self.hello.limits.request_bytes)
+        if (size_bytes := len(packet) - LENGTH.size) > self.hello.limits.request_bytes:
+            raise LimitExceeded("a request", size_bytes, self.hello.limits.request_bytes)
         if not self.is_up:
             return
         requests = self._queued_requests
         requests.append(packet)
+        self._queued_bytes += size_bytes
         if (count := len(requests)) == 1:
             asyncio.get_running_loop().call_soon(self._flush)
         elif count >= self._part_size and (count >= _COMMAND_FLUSH_BATCH_MIN or packet[LENGTH.size] != COMMAND):
@@ -199,6 +206,8 @@ class TcpClientConnection(WatchedProtocol):
                     connection.shutdown(socket.SHUT_RDWR)
             return
         self._flush()
+        if self._held_requests:
+            self.transport.write(b"".join(self._held_requests))
         self._end()
         self.transport.close()
 
@@ -226,12 +235,43 @@ class TcpClientConnection(WatchedProtocol):
             self.keep_alive(seconds)
 
     def _flush(self) -> None:
-        """Write the requests of this turn."""
+        """Write the requests of this turn. Those that the socket has no room for stay where `recall` finds them."""
         requests = self._queued_requests
         if requests and self.is_up:
             self._unanswered_count += len(requests)
-            self.transport.write(requests[0] if len(requests) == 1 else b"".join(requests))
+            if self._is_write_paused or self._queued_bytes > _WRITE_BYTES:
+                self._held_requests += requests
+                self._write_held()
+            else:
+                self.transport.write(requests[0] if len(requests) == 1 else b"".join(requests))
         requests.clear()
+        self._queued_bytes = 0
+
+    def _write_held(self) -> None:
+        """Write held requests until the socket is full."""
+        held = self._held_requests
+        while held and self.is_up and not self._is_write_paused:
+            part, size_bytes = [], 0
+            while held and size_bytes < _WRITE_BYTES:
+                part.append(held.popleft())
+                size_bytes += len(part[-1])
+            self.transport.write(b"".join(part))
+
+    def pause_writing(self) -> None:
+        """Hold further requests, because the socket is full."""
+        self._is_write_paused = True
+
+    def resume_writing(self) -> None:
+        """Continue with the held requests."""
+        self._is_write_paused = False
+        self._write_held()
+
+    def recall(self, numbers: Container[int]) -> set[int]:
+        """Drop the held requests that have one of these numbers, and return theirs. The node never gets them."""
+        held = [(REQUEST_START.unpack_from(packet)[-1], packet) for packet in self._held_requests]
+        self._held_requests = deque(packet for number, packet in held if number not in numbers)
+        self._unanswered_count -= len(held) - len(self._held_requests)
+        return {number for number, _ in held if number in numbers}
 
     # --- what comes in ---
 

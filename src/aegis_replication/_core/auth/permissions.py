@@ -93,6 +93,9 @@ class Permissions:
             name = request.name.encode()
             level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
             return "" if allowed.has(name) else f"{level} on {_quote_key(name)}"
+        if kind == wire.WITHDRAW:
+            session, _ = wire.decode_withdrawal(body)
+            return "" if not session or session.startswith(rights.session_prefix) else _CLUSTER_ADMIN_TEXT
         if kind == wire.RESERVE:
             return _missing_role_for_keys(rights, decode_reserve(body)) if rights.read.prefixes else "read on any keys"
         if kind == wire.ACCESS:

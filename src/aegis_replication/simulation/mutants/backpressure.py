@@ -24,6 +24,12 @@ def waiting_not_counted(shortage: Any, intake: Intake, size_bytes: int, applied:
         return str(shortage(intake, size_bytes, applied))
 
 
+@bugs.instead(Intake, "withdraw")
+def withdrawn_command_logged(intake: Intake, is_withdrawn: Any) -> list[Any]:
+    """A leader refuses a withdrawn command, but keeps it for the log."""
+    return [caller for command, caller in zip(intake.commands, intake.callers) if is_withdrawn(command, caller)]
+
+
 @bugs.instead(SteadyWallClock, "tick")
 def leap_followed_at_once(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
     """Stamps follow the wall clock when it leaps, though it may be put right a moment later."""
