@@ -1,6 +1,7 @@
 """Tests of the warnings of expiring certificates, and of memory near a limit in mock cgroup files."""
 
 import asyncio
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -115,6 +116,17 @@ def test_memory_warning_follows_the_use_and_is_logged_once_an_hour(tmp_path, cap
     assert run(story()) == [(0, 0), (1, 1), (0, 1), (1, 1), (1, 2)]
     assert len(caplog.messages) == 2
     assert "86 of 100 MiB" in caplog.messages[0]
+
+
+async def test_first_warning_is_logged_on_a_loop_whose_clock_moves_between_readings(tmp_path, monkeypatch, caplog):
+    warnings = EarlyWarnings("n1", memory_limit=container(tmp_path, 90))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", count().__next__)
+        warnings.start()
+    warnings.stop()
+
+    assert len(caplog.messages) == 1
 
 
 @variants.quick("authority-20-said3")
