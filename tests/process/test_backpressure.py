@@ -31,7 +31,7 @@ async def test_leader_with_hung_followers_bounds_memory_rejects_writes_and_recov
     leader = await asyncio.to_thread(start_all, cluster)
     followers = [node for name, node in cluster.nodes.items() if name != leader]
     pid = cluster.nodes[leader].pid
-    answered: dict[str, int] = {"written": 0, "overloaded": 0, "otherwise": 0, "unknown": 0}
+    answered: dict[str, int] = {"written": 0, "overloaded": 0, "withdrawn": 0, "otherwise": 0, "unknown": 0}
     written: dict[str, bytes] = {}
 
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
@@ -46,7 +46,8 @@ async def test_leader_with_hung_followers_bounds_memory_rejects_writes_and_recov
             try:
                 await database.put(key, value, timeout=timeout)
             except Overloaded as error:
-                answered["overloaded" if "not yet committed" in str(error) else "otherwise"] += 1
+                cause = "withdrawn" if "withdrawn" in str(error) else "otherwise"
+                answered["overloaded" if "not yet committed" in str(error) else cause] += 1
             except OutcomeUnknown:
                 answered["unknown"] += 1
             else:

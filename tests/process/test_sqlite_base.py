@@ -91,7 +91,8 @@ async def test_a_full_node_refuses_rows_until_some_are_deleted(shards, volume):
                 names.append(name)
 
         assert await names_in(db) == sorted(names)
-        for _ in range(len(names) // 2):
+        kept = min(len(names) // 2, 200)  # a fast machine writes beyond the limit between two measurements of the room
+        while len(names) > kept:
             await db.call(Erase(names.pop()))
 
         for name in map("again {}".format, range(len(names) // 2)):

@@ -13,7 +13,7 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._server.assembly import make_http_port
 from aegis_replication._server.http.answer import Request
 from aegis_replication._server.http.status_page.links import NodeLinks
-from aegis_replication._server.node import node as node_module
+from aegis_replication._server.node import status_requests
 from aegis_replication.errors import AegisError, DiskFull, StorageError
 from aegis_replication.state_machine._redaction import HIDDEN, error_text, shown
 from tests.support.storage_engines import Controls, Tally
@@ -138,7 +138,8 @@ async def test_page_redacts_the_status_that_it_fetches_with_the_rights_of_its_no
         replies = []
         with monkeypatch.context() as patch:
             patch.setattr(setup.node.guard, "users", {})
-            patch.setattr(node_module, "reply_all", lambda ports, sent: replies.extend(sent))
+            patch.setattr(status_requests, "reply_all", lambda ports, sent: replies.extend(sent))
+            patch.setattr(status_requests.StatusRequests, "_is_busy", lambda _: False)
             setup.node.on_requests(0, [wire.Request(kind, 0, 1, body)])
         return msgspec.msgpack.decode(wire.decode_reply(replies[0][1][wire.LENGTH.size :])[2]) | {"node": "n2"}
 
