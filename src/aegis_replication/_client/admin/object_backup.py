@@ -45,7 +45,7 @@ async def fetch_objects(exchange: Exchange, seconds: float) -> ObjectBackup:
     nodes = await ask_statuses(exchange, seconds, is_adaptive=True)
     if all(each.error for each in nodes):
         nodes = await ask_statuses(exchange, seconds, is_adaptive=False)
-    holders = [each for each in nodes if each.has_object_changes]
+    holders = [each for each in nodes if each.has_object_changes or each._objects.lacks_copy]
     if not holders and not all(each.error for each in nodes):
         return ObjectBackup()
     why = next((f" ({each.error})" for each in nodes if each.error), "")

@@ -231,3 +231,16 @@ def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_
                 await visits.value(timeout=0.1)
 
     run(main())
+
+
+@on_nodes(1)
+async def test_backup_fails_if_only_copying_nodes_respond(cluster, tmp_path):
+    await cluster.counter().increment()
+    cluster.starved = {"n2", "n3"}
+    for _ in range(2):
+        await cluster.add_node()
+    await asyncio.sleep(2)
+    await cluster.stop("n1")
+
+    with pytest.raises(Unavailable, match="copied the objects"):
+        await cluster.client().backup(tmp_path / "backup")
