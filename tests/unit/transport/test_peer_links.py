@@ -132,6 +132,18 @@ async def test_keepalive_round_trips_are_measured(sandbox: Any, until: Any) -> N
     assert transport.statistics().round_trips["n3"].count == 0
 
 
+async def test_handler_learns_of_each_round_trip(sandbox: Any, until: Any) -> None:
+    answering = await sandbox.peers_port({"n1": NOBODY}, own=sandbox.own("n2"))
+    transport, measured = await sandbox.peers_port({"n2": answering.address}), []
+    transport.handler.on_peer_round_trip = lambda *sample: measured.append(sample)
+    await until(lambda: transport.connected() == {"n2"})
+
+    transport.check_alive()
+    await until(lambda: measured)
+
+    assert measured[0] == ("n2", transport.statistics().round_trips["n2"].total)
+
+
 @variants.quick("uvloop")
 async def test_retry_now_resets_the_backoff(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port({"n2": NOBODY})
