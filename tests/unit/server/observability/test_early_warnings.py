@@ -1,6 +1,7 @@
 """Tests of the warnings of expiring certificates, and of memory near a limit in mock cgroup files."""
 
 import asyncio
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication.transport.tls import Credentials
 from tests.support import variants
 from tests.support.certificate_sets import Certificates
+from tests.support.free_ports import NOBODY
 from tests.support.virtual_time import run
 
 MIB, DAY = 1024 * 1024, 86400
@@ -174,6 +176,28 @@ async def test_node_warns_in_its_log_status_and_metrics_until_the_cause_ends(tmp
     assert after == before[1:]
     assert {f"node=n1: {text}" for text in before} <= {*caplog.messages}
     assert (metrics["aegis_memory_used_bytes"], metrics["aegis_memory_limit_bytes"]) == (90 * MIB, 100 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("hours_until_expiry", "peer_lasts_hours_longer", "found"),
+    [(-0.1, 2, {"n2"}), (-0.1, 0.5, set()), (0.1, 2, set())],
+    ids=["only its own has expired", "both expire together", "none has expired"],
+)
+async def test_successor_needs_a_certificate_that_outlasts_an_expired_one(
+    tmp_path, hours_until_expiry, peer_lasts_hours_longer, found
+):
+    authority = Certificates(tmp_path / "certs").authority
+    peer = aegis.Tls(authority.issue("node", "n2", days=5).cert)
+    peer_expiry = datetime.fromtimestamp(Credentials(peer, "n2").current().expiries["node"], UTC)
+    issued = peer_expiry - timedelta(days=5, hours=peer_lasts_hours_longer)
+    own = Credentials(aegis.Tls(authority.issue("node", "n1", days=5, now=issued).cert), "n1")
+    now = own.current().expiries["node"] - hours_until_expiry * 3600
+
+    async with aegis.open(node_id="n2", listen="127.0.0.1:0", tls=peer) as db:
+        addresses = {"n2": db.node.options.peer_info.client_address, "n3": NOBODY, "n4": ""}
+        successors = await EarlyWarnings("n1", own, wall_clock=lambda: now).find_successors(addresses)
+
+    assert successors == found
 
 
 def test_alert_rules_have_the_same_thresholds():
