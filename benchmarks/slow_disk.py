@@ -1,6 +1,6 @@
 """Measure writes and elections of three nodes whose flushes are slow and have spikes, as on cloud disks.
 
-python benchmarks/slow_disk.py [--seconds 10] [--spike-ms 400] [--store disk]
+python benchmarks/slow_disk.py [--seconds 10] [--flush-ms 1 5 20] [--spike-ms 400] [--store disk]
 """
 
 import argparse
@@ -78,11 +78,12 @@ def main() -> None:
     """Print a Markdown table with one row for each flush delay."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=10, help="duration of each run (10)")
+    parser.add_argument("--flush-ms", type=int, nargs="+", default=[1, 5, 20], help="delays of each flush (1 5 20)")
     parser.add_argument("--spike-ms", type=float, default=400, help="delay of one flush every two seconds (400)")
     parser.add_argument("--store", choices=("memory", "disk"), default="memory", help="only the log is delayed")
     options = parser.parse_args()
     print("| flush, ms | writes/s | p50, ms | p99, ms | maximum, ms | elections |\n" + "| ---: " * 6 + "|")
-    for flush_ms in (1, 5, 20):
+    for flush_ms in options.flush_ms:
         with tempfile.TemporaryDirectory(prefix="aegis-bench-") as directory:
             print(measure(Path(directory), flush_ms, options), flush=True)
 
