@@ -35,6 +35,11 @@ class MemoryClientPort:
         self._connections: dict[int, MemoryClientConnection] = {}
         self._connection_numbers = itertools.count(1)
 
+    @property
+    def has_clients(self) -> bool:
+        """Whether a client is connected."""
+        return bool(self._connections)
+
     async def start(self, handler: ClientHandler) -> None:
         """Accept connections from now on."""
         self._handler = handler

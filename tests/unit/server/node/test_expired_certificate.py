@@ -81,3 +81,18 @@ def test_only_a_peer_with_a_valid_certificate_takes_over(successors, valid):
             return [node.id for node in nodes if led_by(node)]
 
     assert run(main()) == [valid]
+
+
+def test_node_whose_own_program_makes_calls_keeps_leading(successors):
+    async def main():
+        nodes = [aegis.open(node_id=name, peers=NAMES, priority=1 + (name == "n1")) for name in NAMES]
+        async with nodes[0], nodes[1], nodes[2]:
+            await asyncio.sleep(5)
+            await nodes[0].put("key", "value")
+
+            successors["n1"] = {"n2", "n3"}
+            await asyncio.sleep(3)
+
+            assert led_by(nodes[0].node)
+
+    run(main())
