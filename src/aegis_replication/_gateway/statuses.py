@@ -61,8 +61,8 @@ RESULT_TOO_LARGE: Final = Status(
 # The first matching row applies. "No leader" promises that a call had no effect, so an unknown outcome is a timeout.
 _STATUS_BY_ERROR: Final = (
     (errors.OutcomeUnknown | errors.DeadlineExceeded | errors.NotEverywhere, TIMED_OUT),
-    (errors.Unavailable, NO_LEADER),
     (errors.Overloaded, TOO_MANY_REQUESTS),
+    (errors.Unavailable, NO_LEADER),
     (errors.DiskFull, NO_SPACE),
     (errors.LimitExceeded, REQUEST_TOO_LARGE),
     (errors.Compacted, COMPACTED),

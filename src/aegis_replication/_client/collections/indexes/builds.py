@@ -8,7 +8,7 @@ from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.collections.indexes.repairs import Repair
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
-from aegis_replication.errors import AegisError, InvalidCommand, Unavailable
+from aegis_replication.errors import AegisError, InvalidCommand, Overloaded, Unavailable
 from aegis_replication.state_machine.commands import Condition, Delete, Operation, Put
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, FlagStatus, has_seal, state_of
 
@@ -74,6 +74,8 @@ class Build:
                 flags = map(FlagStatus, index.status_keys)
                 await self._registry.register([Put(index.build_key, REGISTERED), *flags], unchanged)
                 return False
+            except Overloaded:  # a withdrawn write is also Unavailable
+                raise
             except (InvalidCommand, Unavailable) as error:
                 self.obstacle = error
         if self.is_built:
