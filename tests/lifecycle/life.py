@@ -13,6 +13,7 @@ from tests.lifecycle.operator import Operator
 from tests.lifecycle.procedures import PROCEDURES
 
 PROCEDURES_PER_RUN = 8
+PROCEDURES_BEFORE_ENDING = 4
 
 
 async def live(op: Operator) -> None:
@@ -35,11 +36,13 @@ async def live(op: Operator) -> None:
 def _draw_procedures(op: Operator) -> Iterator[str]:
     """Yield procedures that apply at that moment. Each run omits some, so that the others combine more often."""
     offered = op.plan.procedures.split() or [
-        each for each in PROCEDURES if each == "join_two" or op.random.random() < 0.7
+        name for name, each in PROCEDURES.items() if each.weight and (name == "join_two" or op.random.random() < 0.7)
     ]
-    for _ in range(PROCEDURES_PER_RUN):
+    for _ in range(PROCEDURES_BEFORE_ENDING if op.plan.ending else PROCEDURES_PER_RUN):
         if weights := {name: PROCEDURES[name].weight for name in offered if PROCEDURES[name].applies(op)}:
             yield _draw(op, weights)
+    if op.plan.ending:
+        yield op.plan.ending
 
 
 def _draw(op: Operator, weights: Mapping[str, float]) -> str:
@@ -83,5 +86,6 @@ def _count_traits(op: Operator) -> None:
         "the disk store": "disk" in plan.stores,
         "shared hosts or zones": plan.sites,
         "the default snapshots": "snapshot_threshold" not in plan.raft,
+        "the default timeouts": "election_timeout" not in plan.raft,
     }
     op.record.counts += Counter(f"runs with {name}" for name, value in traits.items() if value)

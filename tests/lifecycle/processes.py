@@ -21,6 +21,7 @@ class Process:
         self.streams: list[Any] = []  # its ends of connections
         self.storages: list[Any] = []
         self.member: Any = None  # the EmbeddedNode of `aegis node start`
+        self.blocked_seconds = 0.0  # within the running callback
         self._pauses = 0
         self._held: list[asyncio.Handle] = []
 
@@ -34,6 +35,18 @@ class Process:
         if self.is_dead or self._pauses:
             self._held.append(callback)
         return self.is_dead or self._pauses > 0
+
+    def block(self, seconds: float) -> None:
+        """Let the running callback take `seconds` longer. The clock runs ahead until `end_block`."""
+        asyncio.get_running_loop().now += seconds
+        self.blocked_seconds += seconds
+
+    def end_block(self) -> None:
+        """Put the clock back after a blocked callback, and pause until the other processes have caught up."""
+        seconds, self.blocked_seconds = self.blocked_seconds, 0.0
+        asyncio.get_running_loop().now -= seconds
+        self.pause()
+        after(seconds, self.resume)
 
     def pause(self) -> None:
         self._pauses += 1
@@ -55,7 +68,7 @@ class Process:
         self.is_dead = True
         images = [disk.image(after_power_cut=cuts_power) for disk in self.disks]
         for stream in self.streams:
-            stream.close()
+            stream.abort()
         asyncio.get_running_loop().call_soon(self._release, images, context=Context())
 
     def _release(self, images: list[Any]) -> None:

@@ -4,6 +4,7 @@
 | --- | --- |
 | `workload` | the base class |
 | `programs` | long-lived processes, each with one client |
+| `load` | calls at a given rate, by which `progress` judges a slow or overloaded cluster |
 | `bank`, `books` | the tellers and the model of the workloads that move money |
 | `object_model`, `object_copies` | the values that CRDT objects must have, and the disks that must hold them |
 | `object_limits` | patches that make a few objects slow to copy, and quick to collect |

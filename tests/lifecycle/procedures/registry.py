@@ -11,7 +11,7 @@ Steps = Callable[[Operator], Awaitable[None]]
 class Procedure(NamedTuple):
     run: Steps
     applies: Callable[[Operator], object]  # whether the manual allows it in the cluster as it is
-    weight: float  # in the draw among those that apply
+    weight: float  # in the draw among those that apply; 0: it runs only if a plan names it
 
 
 PROCEDURES: dict[str, Procedure] = {}
