@@ -1,6 +1,6 @@
 """The flushes of all processes: inline ones, and those of a node's flush helper.
 
-Only the flushes of the log can be slow. Those of snapshots and engines run in threads, whose work takes a fixed time.
+Only the flushes of the log can be slow, and not those in threads, whose work is done at once on the event loop.
 """
 
 import asyncio
@@ -16,12 +16,23 @@ from tests.lifecycle.processes import CURRENT
 
 HELPER_START_SECONDS = 0.05
 
+_threads: list[object] = []  # whose work is running
+
 
 def replace_flushes(loop: asyncio.AbstractEventLoop) -> None:
     """Patch this process for good."""
     os.fsync = os.fdatasync = _flush_inline
     Flusher.__init__.__kwdefaults__ |= {"spawn": Helper, "clock": time.monotonic}
     loop.add_reader, loop.remove_reader = Helper.watch, Helper.close
+
+
+def as_thread(work: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of a thread's `work`, whose flushes must not block its process."""
+    _threads.append(work)
+    try:
+        return work(*arguments)
+    finally:
+        _threads.pop()
 
 
 def _flush_inline(file: Any) -> None:
@@ -31,7 +42,9 @@ def _flush_inline(file: Any) -> None:
     process.tell("flush")
     for disk in () if process.is_dead else process.disks:
         disk.on_flushed(os.fstat(descriptor).st_ino)
-        if disk.flush_seconds and f"/{disk.path}/{LOG_NAME}" in os.readlink(f"/proc/self/fd/{descriptor}"):
+        if _threads or not disk.flush_seconds:
+            continue
+        if f"/{disk.path}/{LOG_NAME}" in os.readlink(f"/proc/self/fd/{descriptor}"):
             process.block(disk.flush_seconds)
             for storage in process.storages:
                 storage.flushes.can_change = True
