@@ -46,6 +46,7 @@ class Bank(Workload):
     account_counts: Sequence[int] = (2, 2, 3, 4)  # from which each transfer draws its own
     other_keys: Sequence[str] = ()  # that each transfer writes beside its accounts
     lost_reply_share = 0.06
+    locks_shards = False  # whether a transfer makes all other writes to its shards wait, as an audit can
 
     async def send(self, db: aegis.Client, transfer: Transfer, timeout: float) -> None:
         """Book a transfer in all its accounts."""
@@ -69,11 +70,11 @@ class Bank(Workload):
         random, teller.on_packet = self.random, partial(self._stall_perhaps, teller)
         while True:
             with teller.attempt(CommandFailed, NotEverywhere):
-                if not teller.is_current or random.random() < 0.06:
+                if not teller.is_current or (random.random() < 0.06 and not self.op.is_judging_progress):
                     await self.audit(teller.db)
                 elif random.random() < 0.12:
                     await self.tidy_up(teller.db)
-                else:
+                elif not (self.locks_shards and self.op.is_judging_progress):
                     await self._transfer(teller)
             if now() > self._rush_until:
                 with suppress(TimeoutError):

@@ -189,6 +189,7 @@ async def _begin(op: Operator, text: str) -> None:
 @contextmanager
 def _lasting_fault(op: Operator) -> Iterator[None]:
     """Count the block as a fault for the workloads, and make all disks and links quick at its end."""
-    op.faults.end = inf
+    op.faults.end, op.is_judging_progress = inf, True
     yield
+    op.is_judging_progress = False
     op.faults.end_slowness()

@@ -8,6 +8,7 @@ from tests.lifecycle.engines import Book
 
 class EngineTransactions(Bank):
     name = "engine_transactions"
+    locks_shards = True
     runs_on = ("engine",)
     share = 4  # because few seeds have an engine
 
