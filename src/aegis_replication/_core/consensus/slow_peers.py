@@ -36,6 +36,12 @@ class SlowPeers:
         if delay_ms >= max(SLOW_MS, earlier_ms / 2):
             self.delays[peer] = max(delay_ms, earlier_ms), now_ms + REMEMBERED_MS
 
+    def record_prompt(self, peer: NodeId) -> None:
+        """Halve the delay of a peer that has acknowledged new entries within SLOW_MS, so that a few such end it."""
+        delay_ms, until_ms = self.delays.pop(peer)
+        if delay_ms >= 2 * SLOW_MS:
+            self.delays[peer] = delay_ms / 2, until_ms
+
     def delay_ms(self, peer: NodeId, now_ms: float) -> float:
         """Return the longest recent delay of `peer`, or 0 if it hasn't been slow."""
         delay_ms, until_ms = self.delays.get(peer, (0.0, now_ms))

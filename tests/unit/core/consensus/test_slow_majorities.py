@@ -27,9 +27,9 @@ def pass_time(raft, duration_ms):
     raft.tick(until_ms)
 
 
-def resignation_ms(flush_ms):
+def resignation_ms(flush_ms, raft=None):
     """Return when a leader with a hung disk resigns, and that leader. Its followers' flushes take `flush_ms`."""
-    raft = replicating()
+    raft = raft or replicating()
     began_ms, index = internal.state(raft).now_ms, raft.propose(COMMANDS, b"x", count=1).index
     while raft.is_leader:
         raft.take_output()
@@ -48,6 +48,31 @@ def resignation_ms(flush_ms):
 @pytest.mark.promise("Slow disks give slow writes")
 def test_leader_waits_longer_for_its_disk_if_a_successor_would_need_a_slow_one(flush_ms, expected_ms):
     assert resignation_ms(flush_ms)[0] == pytest.approx(expected_ms, abs=150)
+
+
+@pytest.mark.parametrize(("prompt_writes", "expected_ms"), [(0, 7200), (3, 1200)])
+def test_few_prompt_acknowledgements_end_the_wait_for_a_follower_that_was_slow(prompt_writes, expected_ms):
+    raft = replicating()
+    state = internal.state(raft)
+    state.slow_peers.record("c", 3000, state.now_ms)
+    for _ in range(prompt_writes + 1):
+        time_out(raft)
+        index = raft.propose(COMMANDS, b"x", count=1).index if prompt_writes else raft.log.last_index
+        settle(raft)
+        for peer in "bc":
+            told(raft, peer, AppendReply(raft.term, 0, index))
+
+    assert resignation_ms({"b": 0, "c": 0}, raft)[0] == pytest.approx(expected_ms, abs=150)
+
+
+@pytest.mark.parametrize(("timeout_ms", "is_slow"), [(300, True), (3000, False)])
+def test_slowness_of_an_election_is_relative_to_the_election_timeout(timeout_ms, is_slow):
+    raft = replica(election_timeout_max=timeout_ms)
+    state = internal.state(raft)
+
+    state.slow_peers.record("b", 3000, state.now_ms)
+
+    assert internal.is_election_slow(raft, "b") == is_slow
 
 
 def test_election_counts_as_slow_for_a_slow_candidate_until_its_delay_is_forgotten():

@@ -17,7 +17,7 @@ class Shard:
         self.raft = SimpleNamespace(node="n2", group=2, term=1, is_leader=True)
         self.placement = SimpleNamespace(version=1, shard=SimpleNamespace(voters=("n1", "n2")))
         self.catalog = SimpleNamespace(placements={2: self.placement}, nodes={"n2": SimpleNamespace(state="up")})
-        self.has_caught_up = True
+        self.has_caught_up, self.slow_until = True, 0
 
     def transfer(self, *_):
         self.transfers += self.has_caught_up
@@ -38,6 +38,7 @@ class Shard:
 def shard(monkeypatch):
     shard = Shard()
     monkeypatch.setattr(internal, "followers", lambda _: {"n1": shard})
+    monkeypatch.setattr(internal, "is_election_slow", lambda *_: shard.seconds < shard.slow_until)
     monkeypatch.setattr(reconciliation, "transfer_to_preferred_leader", shard.transfer)
     return shard
 
@@ -51,6 +52,13 @@ def lost_twice(shard):
 
 def test_wait_doubles_up_to_a_limit(shard):
     assert [shard.seconds_until_return() for _ in range(7)] == [0, 0, 3, 6, 12, 24, 24]
+
+
+@pytest.mark.parametrize(("slow_until", "expected"), [(23, [20, 0]), (10_000, [300, 300])])
+def test_slow_election_postpones_each_return_for_at_most_five_minutes(shard, slow_until, expected):
+    shard.slow_until = slow_until
+
+    assert [shard.seconds_until_return() for _ in range(2)] == expected
 
 
 def test_declined_transfers_add_no_wait(shard):
@@ -80,6 +88,6 @@ def test_new_placement_ends_the_wait(lost_twice):
 
 
 def test_draining_leader_does_not_wait(lost_twice):
-    lost_twice.catalog.nodes["n2"].state = "draining"
+    lost_twice.catalog.nodes["n2"].state, lost_twice.slow_until = "draining", 10_000
 
     assert lost_twice.seconds_until_return() == 0
