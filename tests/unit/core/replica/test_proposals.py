@@ -1,7 +1,9 @@
 """Tests of a replica's proposal counters, commit timing and batch limit."""
 
+import pytest
+
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.events import DiskSpaceChanged
+from aegis_replication._core.replica.events import DiskSpaceChanged, PeerCongested
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.storage.flush_policy import FlushPolicy
 from tests.support.engines import Engines
@@ -95,3 +97,22 @@ def test_flush_policy_records_duration_of_every_flush() -> None:
 
     assert policy.mode == "aside"
     assert (policy.durations.count, round(policy.durations.total, 4)) == (4, 0.4035)
+
+
+@pytest.mark.parametrize(("commit_ms", "expected_bytes"), [(500, 400_000), (2000, 150_000)])
+def test_entry_on_a_saturated_link_allows_for_the_shortest_commit_up_to_a_second(commit_ms, expected_bytes) -> None:
+    cluster = Engines()
+    leader = cluster.elect()
+    followers = [name for name in cluster.names if name != leader]
+    cluster.held = {name: [] for name in followers}
+    cluster.put(leader, b"k", bytes(100_000))
+    cluster.run()
+    cluster.pass_time(commit_ms)
+    for name in followers:
+        cluster.finish_writes(name)
+        cluster.tell(leader, PeerCongested(name, is_saturated=True))
+
+    cluster.put(leader, b"k", b"v")
+    cluster.run()
+
+    assert cluster.replica(leader).intake.frame_bytes == pytest.approx(expected_bytes, rel=0.05)
