@@ -11,14 +11,13 @@ from aegis_replication.shard.catalog import Catalog
 _RETURNS_WITHOUT_WAIT: Final = 2
 _DOUBLINGS_MAX: Final = 3  # few, because `wait_at_rest` waits for the return to a node that has recovered
 _MEMORY_PAUSES: Final = 100  # after the last return, until all are forgotten
-_SLOW_ELECTION_PAUSES: Final = 100  # many, because such an election can make the shard's calls time out
 
 
 class LeaderReturns:
     """One replica's transfers to the preferred leader, which are at least `pause_ms` apart.
 
     If that node keeps losing the shard, it must first keep up with the log for a time that doubles with each return.
-    A transfer whose election would be slow is postponed for a limited time.
+    No transfer begins while its election would be so slow that the shard's calls could time out.
     """
 
     def __init__(self, pause_ms: float) -> None:
@@ -27,7 +26,6 @@ class LeaderReturns:
         self._term, self._began_ms = 0, float("-inf")  # of the last transfer
         self._led_term = 0
         self._lagged_ms = 0.0  # when that term began, or the preferred leader last lagged or was silent
-        self._postponed_until_ms = 0.0  # 0 unless an election would be slow
         self._subject = (0, 0)  # of the count: the placement's version, and the preferred leader's process
 
     def advance(self, raft: Raft, catalog: Catalog, processes: dict[NodeId, int], now_ms: float) -> None:
@@ -37,18 +35,14 @@ class LeaderReturns:
             return
         preferred = placement.shard.voters[0]
         subject = placement.version, processes.get(preferred, 0)
-        if not internal.is_election_slow(raft, preferred):
-            self._postponed_until_ms = 0.0
-        elif not self._postponed_until_ms or (subject, raft.term) != (self._subject, self._led_term):
-            self._postponed_until_ms = now_ms + _SLOW_ELECTION_PAUSES * self._pause_ms
         if subject != self._subject or now_ms > self._began_ms + _MEMORY_PAUSES * self._pause_ms:
             self._subject, self._count = subject, 0
         progress = internal.followers(raft).get(preferred)
         if progress is None or not progress.has_caught_up or raft.term != self._led_term:
             self._led_term, self._lagged_ms = raft.term, now_ms
         may_stay = catalog.nodes[raft.node].state == "up"
-        due_ms = max(self._lagged_ms + self._wait_ms(), self._postponed_until_ms)
-        if now_ms < self._began_ms + self._pause_ms or (may_stay and now_ms < due_ms):
+        is_early = now_ms < self._lagged_ms + self._wait_ms() or internal.is_election_slow(raft, preferred)
+        if now_ms < self._began_ms + self._pause_ms or (may_stay and is_early):
             return
         if reconciliation.transfer_to_preferred_leader(raft, catalog):
             self._count += raft.term != self._term

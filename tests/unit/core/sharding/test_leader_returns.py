@@ -54,11 +54,10 @@ def test_wait_doubles_up_to_a_limit(shard):
     assert [shard.seconds_until_return() for _ in range(7)] == [0, 0, 3, 6, 12, 24, 24]
 
 
-@pytest.mark.parametrize(("slow_until", "expected"), [(23, [20, 0]), (10_000, [300, 300])])
-def test_slow_election_postpones_each_return_for_at_most_five_minutes(shard, slow_until, expected):
-    shard.slow_until = slow_until
+def test_return_waits_while_its_election_would_be_slow(shard):
+    shard.slow_until = 23
 
-    assert [shard.seconds_until_return() for _ in range(2)] == expected
+    assert [shard.seconds_until_return() for _ in range(2)] == [20, 0]
 
 
 def test_declined_transfers_add_no_wait(shard):
