@@ -116,3 +116,22 @@ def test_entry_on_a_saturated_link_allows_for_the_shortest_commit_up_to_a_second
     cluster.run()
 
     assert cluster.replica(leader).intake.frame_bytes == pytest.approx(expected_bytes, rel=0.05)
+
+
+def test_leader_whose_own_flushes_are_slow_proposes_during_one() -> None:
+    cluster = Engines()
+    leader = cluster.elect()
+    log = cluster.replica(leader).raft.log
+    cluster.held = {leader: []}
+    cluster.put(leader, b"k", b"slow")
+    cluster.run()
+    cluster.pass_time(400)
+    cluster.finish_writes(leader)
+    cluster.held, last_index = {leader: []}, log.last_index
+
+    for _ in range(2):
+        cluster.put(leader, b"k", b"v")
+        cluster.run()
+        cluster.pass_time(260)
+
+    assert log.last_index == last_index + 2
