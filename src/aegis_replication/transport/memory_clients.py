@@ -36,7 +36,7 @@ class MemoryClientPort:
         self._connection_numbers = itertools.count(1)
 
     @property
-    def has_clients(self) -> bool:
+    def _has_clients(self) -> bool:
         """Whether a client is connected."""
         return bool(self._connections)
 
