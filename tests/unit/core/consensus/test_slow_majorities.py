@@ -144,3 +144,17 @@ def test_groups_share_a_saturated_link_by_the_lengths_of_their_queues():
 
     assert peers.share_bandwidth(3, bytes_per_ms=10, waiting_bytes=3000, now_ms=1000) == 75
     assert peers.share_bandwidth(3, bytes_per_ms=10, waiting_bytes=3000, now_ms=5000) == 10
+
+
+def test_sole_voter_with_a_learner_keeps_leading_on_a_stalled_disk():
+    raft = replica(voters="a", learners="b")
+    while not raft.is_leader:
+        time_out(raft)
+        settle(raft)
+    raft.propose(COMMANDS, b"x", count=1)
+    raft.take_output()
+    term = raft.term
+
+    pass_time(raft, 10_000)
+
+    assert (raft.is_leader, raft.term) == (True, term)
