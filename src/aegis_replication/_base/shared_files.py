@@ -91,8 +91,8 @@ class SharedFiles:
             with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
                 connection.sendall(" ".join([request, *map(str, numbers)]).encode() + b"\n")
                 return msgspec.convert(json.loads(answer.readline(_ANSWER_BYTES_MAX)), Answer)
-        except (FileNotFoundError, ConnectionError, ValueError):  # an answer is cut off if the node ends
-            return None
+        except (FileNotFoundError, ConnectionError, ValueError, msgspec.ValidationError):
+            return None  # an answer is cut off if the node ends
         except (TimeoutError, BlockingIOError):
             return Answer(is_stalled=True)
 

@@ -345,7 +345,7 @@ class PlacementBase(Generic[View]):
                 raise DuplicateNode("a node is listed twice")
             placement._check_weights(by_id, nodes)
             placement._snapshot = Snapshot(by_id, placement._history_from_list(payload.history, by_id))
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise CorruptPlacement(f"these bytes don't describe a {cls.algorithm} placement: {error}") from error
         return placement
 

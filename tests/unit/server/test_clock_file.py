@@ -1,7 +1,8 @@
-"""The downtime of a sole node whose boot is unknown."""
+"""The downtime of a sole node whose boot is unknown, or whose file of clocks is unreadable."""
 
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from aegis_replication._base import clock
@@ -23,3 +24,12 @@ def test_monotonic_clock_bounds_the_downtime_unless_a_reboot_is_certain(monkeypa
     downtime = load_downtime(storage, 7_100, has_remote_clients=False)
 
     assert clock.now_ms() - downtime.readings[1].at_ms == downtime_ms
+
+
+def test_unreadable_file_counts_as_empty_although_the_error_is_no_value_error(monkeypatch):
+    """`DecodeError` extends `ValueError` only since msgspec 0.21."""
+    monkeypatch.setattr(msgspec.json, "decode", Mock(side_effect=msgspec.MsgspecError("Input data was truncated")))
+
+    downtime = load_downtime(Mock(MemoryStorage, clocks=b""), 7_100, has_remote_clients=False)
+
+    assert downtime.readings == {}
