@@ -17,7 +17,7 @@ from xdist.scheduler import LoadScopeScheduling
 from aegis_replication._server import assembly
 from aegis_replication.storage.directory import DirectoryStorage
 from tests.budget import selection
-from tests.support import disk_extra, steady_time, variants, virtual_time, windows
+from tests.support import disk_extra, old_sqlite, steady_time, variants, virtual_time, windows
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
 settings.register_profile(
@@ -37,6 +37,7 @@ with deterministic_PRNG():
 
 steady_time.install()
 disk_extra.install()
+old_sqlite.install()
 
 # A shell's background job ignores SIGINT, and nohup ignores SIGHUP. Tests send both, to this process and to children,
 # which would inherit that. A handler isn't inherited, and one that does nothing keeps nohup's promise.
