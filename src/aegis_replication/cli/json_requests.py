@@ -46,7 +46,9 @@ def decode_request(kind: type, text: str) -> Any:
         _check_fields(given, type_info(twin_kind), "$")
     except (*UNDECODABLE, ValueError) as error:
         names = ", ".join(field.encode_name for field in msgspec.structs.fields(kind))
-        raise InvalidArgument(f"{name}({names}): {error}") from None
+        # The text is valid JSON, so msgspec's parser can object only to this. It may call the text truncated.
+        cause = "a string holds half a surrogate pair" if type(error) is msgspec.DecodeError else error
+        raise InvalidArgument(f"{name}({names}): {cause}") from None
     try:
         return _without_twins(twin, "$")
     except Exception as error:  # whatever the user's `__post_init__` raises

@@ -64,6 +64,7 @@ def test_fields_get_their_declared_types():
         ('{"layerName": "a", "styles": {"7": {"width": 1}}}', "`width` - at `$.styles.7`"),
         ('{"layerName": "a", "points": [{"x": NaN}]}', "JSON has no NaN"),
         ('{"layerName": ""}', "the layer needs a name"),
+        (r'{"layerName": "\ud800"}', "half a surrogate pair"),
         ("{layerName: a}", "line 1 column 2"),
         ('["a"]', "Expected `object`"),
     ],
