@@ -1,5 +1,6 @@
 """The simulated disk loses only what a power failure can lose."""
 
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -229,6 +230,21 @@ def test_old_places_excludes_ranges_overwritten_by_last_write() -> None:
         disk.pwritev(handle, [data], offset)
 
     assert [(place.offset, place.length) for place in disk.old_places(ROOT)] == [(0, 5)]
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["erasure", "short write"])
+def test_old_places_excludes_ranges_that_no_whole_record_follows(is_full: bool) -> None:
+    disk = disk_with(b"first")
+    handle = disk.open(PATH, "write")
+    disk.full_in_place = is_full
+    with suppress(OSError):
+        disk.pwritev(handle, [b"record" * 100 if is_full else bytes(40)], 5)
+    disk.sync(handle)
+    disk.full_in_place = False
+
+    disk.pwritev(handle, [b"unflushed"], 5)
+
+    assert disk.old_places(ROOT) == []
 
 
 def test_file_lock_is_exclusive_until_process_ends() -> None:
