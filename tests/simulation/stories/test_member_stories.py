@@ -28,6 +28,23 @@ def join(cluster: Cluster, name: str, *, promote: bool = True) -> bool:
     return cluster.administer(AddLearner(name, told.peer_address, told.incarnation, promote=promote))
 
 
+def test_empty_learner_catches_up_if_it_first_hears_its_leader_during_a_pause() -> None:
+    cluster = Cluster(1, seed=1)
+    cluster.put("k", "v")
+    learner = cluster.add_node("b")
+    cluster.crash("b")
+    assert cluster.administer(AddLearner("b", "b.test:7481", learner.incarnation, promote=False))
+
+    cluster.pause("a")
+    cluster.start("b")
+    cluster.run(100.0)
+    learner.connect_with(cluster.hosts["a"])  # as a delayed packet does
+    cluster.resume("a")
+    cluster.run(2_000.0)
+
+    assert configuration(cluster, "b").learners == ("b",)
+
+
 def others(cluster: Cluster) -> list[str]:
     return [node for node in cluster.nodes if node != cluster.leader()]
 
