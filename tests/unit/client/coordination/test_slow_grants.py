@@ -23,3 +23,24 @@ def test_lock_is_acquired_anew_if_its_lease_expires_during_the_grant(monkeypatch
             assert await db.get("locks/{job}/holder/0") is not None
 
     run(main())
+
+
+def test_lock_is_acquired_anew_if_its_shard_also_splits_during_the_grant(monkeypatch):
+    grant, delays = lease.grant, [4]
+
+    async def main():
+        async with aegis.LocalCluster(1, seed=1, shards=aegis.Sharding("range", 1, replication_factor=1)) as cluster:
+            db = cluster.client()
+
+            async def grant_slowly(*arguments):
+                is_granted = await grant(*arguments)
+                if delays:
+                    await asyncio.sleep(delays.pop())
+                    await aegis.Cluster(cluster.client()).split(2, at="m")
+                return is_granted
+
+            monkeypatch.setattr(lease, "grant", grant_slowly)
+            async with db.lock("job", ttl=2):
+                assert await db.get("locks/{job}/holder/0") is not None
+
+    run(main())
