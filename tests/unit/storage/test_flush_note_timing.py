@@ -60,6 +60,22 @@ async def test_notes_share_the_background_flushes_of_consecutive_writes(flush_ms
     assert any(lab.read(lab.segment_path(1))[512:524])
 
 
+async def test_mark_after_a_very_slow_flush_waits_one_interval_for_the_next_write() -> None:
+    lab, flusher, clock = Lab(), Mock(Flusher, is_inline=False), Mock(return_value=0.0)
+    lab.start()
+    callbacks = {"on_flushed": Mock(), "on_failed": Mock(), "on_capacity": Mock()}
+    work = LogWork(lab.storage, asyncio.get_running_loop(), flusher, quiet_ms=50.0, clock=clock, **callbacks)
+    work.write([lab.append(1, 2)])
+
+    clock.return_value = 3.0
+    lab.storage.flush()
+    flusher.start.call_args.args[0](None)
+    work.close()
+
+    assert (flusher.start.call_count, work.mark_due_at) == (1, pytest.approx(3.05))
+    assert any(lab.read(lab.segment_path(1))[512:524])
+
+
 async def test_flush_without_a_helper_succeeds_while_a_record_waits_for_space() -> None:
     lab, loop = Lab(), asyncio.get_running_loop()
     lab.start()

@@ -26,6 +26,7 @@ _MAINTENANCE_PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of 
 _MAINTENANCE_DELAY_SECONDS = 0.01  # from a write to the next step of maintenance, which then serves many writes
 _MAINTENANCE_DELAY_SECONDS_MAX = 0.08  # the delay doubles up to this while the steps find nothing to do
 _DISK_FULL_RETRY_SECONDS = 0.5  # until a full disk is checked again
+_SLOW_WRITE_SECONDS = 1.0  # after such a write, the next one would wait too long behind the flush of a mark
 
 
 class LogWork:
@@ -155,6 +156,8 @@ class LogWork:
         if self._unflushed_writes:
             if is_due:  # a mark would claim that these writes are flushed, too
                 self._add_note_to_next_flush()
+        elif is_due and is_turn_next and self._now() - self._last_write_at > _SLOW_WRITE_SECONDS:
+            self._add_note_to_next_flush()  # the turn often leads to a write, and otherwise sets the timer
         elif is_due or (self._note_due_at < inf and not is_turn_next):  # only a turn sets the timer
             self._write_mark()
 
