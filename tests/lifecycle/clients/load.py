@@ -21,16 +21,18 @@ class Result(NamedTuple):
 
 
 class Load:
-    """A program with one client, which has the default timeout. It uses `keys` in turn.
+    """A program with one client, which gets the `options`. It uses `keys` in turn.
 
     Without a `value`, it reads. A caller repeats a failed call `retries` times.
     """
 
-    def __init__(self, op: Operator, name: str, keys: Sequence[str], value: bytes = b"", retries: int = 0) -> None:
+    def __init__(
+        self, op: Operator, name: str, keys: Sequence[str], value: bytes = b"", retries: int = 0, **options: float
+    ) -> None:
         self.process = Process(name, [], lambda kind, process: None)
         self.results: list[Result] = []  # of all attempts, in the order of their ends
         self._op, self._keys, self._value, self._retries = op, keys, value, retries
-        self._db = aegis.connect([node.listen for node in op.members], token=TOKEN)
+        self._db = aegis.connect([node.listen for node in op.members], token=TOKEN, **options)
 
     async def call_each_key(self) -> None:
         await asyncio.gather(*(spawn(self._call(key), self.process) for key in self._keys))

@@ -68,7 +68,12 @@ async def _endure(
 ) -> None:
     """Require service with the seconds of `flushes`, and the delay and bandwidth of `link` between all nodes."""
     await _begin(op, "Wait for slow disks or links")
-    loads = [Load(op, "writer", LOAD_KEYS, b"small"), Load(op, "reader", LOAD_KEYS)]
+    options = {}
+    if op.plan.state_machine.endswith("SQLiteRegisters") and (slowest := max(flushes.values(), default=0)) > 2.5:
+        # With dry runs, a write can take four flushes, for which the manual advises a longer timeout.
+        options["timeout"] = 4 * slowest + 1
+        op.record.counts["excused: a longer timeout for dry runs on slow disks"] += 1
+    loads = [Load(op, "writer", LOAD_KEYS, b"small", **options), Load(op, "reader", LOAD_KEYS)]
     for load in loads:
         await load.start(2)
     with _lasting_fault(op):
