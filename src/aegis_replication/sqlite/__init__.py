@@ -1,5 +1,6 @@
-"""`SQLiteEngine`, the base of a storage engine that keeps its state in SQLite. It needs SQLite 3.37 or later."""
+"""The bases of storage engines that keep their state in SQLite. They need SQLite 3.37 or later."""
 
 from aegis_replication.sqlite._engine import SQLiteEngine
+from aegis_replication.sqlite._recorded_engine import RecordedSQLiteEngine
 
-__all__ = ["SQLiteEngine"]
+__all__ = ["RecordedSQLiteEngine", "SQLiteEngine"]

@@ -30,7 +30,7 @@ _SETUP: Final = (
 # A full-text index reads data_version and page_size by itself.
 _PRAGMAS: Final = re.compile(r"((table|index|foreign_key)_\w+|user_version|\w+_check)=.*|(data_version|page_size)=")
 _DEFERRED: Final = re.compile(r"\binitially(\s|--.*\n|(?>/\*(?s:.*?)\*/))+deferred\b", re.IGNORECASE)
-_ERRORS_OF_ALL_REPLICAS: Final = {
+ERRORS_OF_ALL_REPLICAS: Final = {
     getattr(sqlite3, f"SQLITE_{name}") for name in ("ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "LOCKED")
 }
 _CASCADING_CHILDREN: Final = """select t.name from sqlite_schema t, pragma_foreign_key_list(t.name) k
@@ -186,8 +186,8 @@ class GuardedConnection(sqlite3.Connection):
         """Return the result of a request's handler. It runs in a savepoint, and leaves nothing but its rows."""
         own, thread, kind, self.fault = self._own, get_ident(), None, None
         if own.lastrowid and self._calendar:  # it would show dry runs and restarts, and only an insert resets it
-            own.execute("replace into aegis_rowid (rowid) values (0)")
-        own.execute("savepoint aegis_block")
+            own.execute("/* aegis */ replace into aegis_rowid (rowid) values (0)")
+        own.execute("/* aegis */ savepoint aegis_block")
         running[thread] = self
         try:
             result = handler(request)
@@ -202,6 +202,12 @@ class GuardedConnection(sqlite3.Connection):
                 if cursor := self._cursors.pop()():
                     cursor.close()
             self.__exit__(kind, None, None)
+
+    def undo(self, savepoint: str) -> None:
+        """Roll back to a savepoint. A newer full-text table would keep its buffer, and fail the commit with it."""
+        if self.has_changed_schema:
+            self._own.execute("/* aegis */ savepoint aegis_flush")  # empties those buffers
+        self._own.execute(f"/* aegis */ rollback to {savepoint}")
 
     def disconnect(self) -> None:
         """Close the connection."""
@@ -256,7 +262,7 @@ class GuardedConnection(sqlite3.Connection):
     def __enter__(self) -> Self:
         self._require_transaction()
         try:
-            self._own.execute("savepoint aegis_block")
+            self._own.execute("/* aegis */ savepoint aegis_block")
         except (sqlite3.Error, MemoryError) as error:
             self.raise_explained(error)
         return self
@@ -266,8 +272,8 @@ class GuardedConnection(sqlite3.Connection):
             self._require_transaction()
         try:
             if kind is not None:
-                self._own.execute("rollback to aegis_block")
-            self._own.execute("release aegis_block")
+                self.undo("aegis_block")
+            self._own.execute("/* aegis */ release aegis_block")
         except (sqlite3.Error, MemoryError) as error:
             self.fault = error  # the savepoint would pass for that of the block around it
             self.raise_explained(error)
@@ -286,7 +292,7 @@ class GuardedConnection(sqlite3.Connection):
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
         if code == sqlite3.SQLITE_READONLY and self._is_read_only:
             self._reason = "a query and `configure` can't write: use a command, or `schema` for the first tables"
-        elif code not in _ERRORS_OF_ALL_REPLICAS or isinstance(error, MemoryError):
+        elif code not in ERRORS_OF_ALL_REPLICAS or isinstance(error, MemoryError):
             self.fault, self._reason = error, ""
         for part in filter(str(error).__contains__, _ADVICE):
             error.args = (f"{error}: {_ADVICE[part]}",)

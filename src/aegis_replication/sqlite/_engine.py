@@ -41,6 +41,9 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
     refuses it with `CommandFailed`. Its SQL sees `self.now` as the current time. Each query reads one snapshot, and
     can't write. A handler may call another.
 
+    Every replica runs the handlers, so they must be deterministic, and must never change what they do. For a new
+    database, prefer `RecordedSQLiteEngine`, which has neither rule.
+
     With shards, each has its own database, so constraints and row ids hold for each shard alone.
     """
 
@@ -150,7 +153,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         if not os.path.exists(self.__path) and any(directory.iterdir()):
             raise foreign
         is_new = True  # until the schema is committed, so that a crash before that leaves a file that opens
-        db = GuardedConnection(self.__path, self.configure, lambda: None if is_new else self.now, _LOCK_SECONDS)
+        db = self._aegis_connect(self.__path, self.configure, lambda: None if is_new else self.now, _LOCK_SECONDS)
         self.__writer = db
         try:
             db.own("pragma synchronous = normal")
@@ -166,6 +169,10 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         except BaseException:
             db.disconnect()
             raise
+
+    def _aegis_connect(self, *arguments: Any) -> GuardedConnection:
+        """Return a new connection for the writer."""
+        return GuardedConnection(*arguments)
 
     def __create(self) -> None:
         """Create all tables in one transaction."""
@@ -269,7 +276,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         """Run the block in a savepoint that is rolled back."""
         self.__writer.own("savepoint aegis_trial")
         yield
-        self.__writer.own("rollback to aegis_trial")
+        self.__writer.undo("aegis_trial")
         self.__writer.own("release aegis_trial")
 
     def checkpoint(self, directory: Path) -> Callable[[], None]:

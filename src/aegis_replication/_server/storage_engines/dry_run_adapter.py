@@ -27,6 +27,8 @@ _DIFFERS: Final = (
 class DryRunAdapter:
     """The DryRunMachine of one engine. Only its writer uses this."""
 
+    _is_timed = False  # whether the metrics count a handler's time here, rather than when its entry is applied
+
     def __init__(self, engine: StorageEngine) -> None:
         self._engine, self._methods = engine, checked_handlers(engine)
         self._reported: set[tuple[type, type]] = set()
@@ -44,15 +46,19 @@ class DryRunAdapter:
     def try_command(self, command: Any) -> Any:
         """Return the result of a command's handler. Its first exception of each type is logged."""
         try:
-            return run_handler(self._methods[type(command)], command, is_timed=False)
+            return run_handler(self._methods[type(command)], command, is_timed=self._is_timed)
         except BaseException as error:
-            if (kind := (type(command), type(error))) not in self._reported:
-                self._reported.add(kind)
-                line = "node=%s: the handler of %s has raised in a dry run; later errors of this type aren't logged"
-                log.exception(line, self._engine.replica.node, type(command).__name__)
+            self._report(type(command), error, f"the handler of {type(command).__name__}")
             raise
         finally:
             record_progress()
+
+    def _report(self, source: type, error: BaseException, culprit: str) -> None:
+        """Log the first exception of each type from a source."""
+        if (kind := (source, type(error))) not in self._reported:
+            self._reported.add(kind)
+            line = "node=%s: %s has raised in a dry run; later errors of this type aren't logged"
+            log.error(line, self._engine.replica.node, culprit, exc_info=error)
 
     @guarded
     def repeat_commands(self, commands: Iterable[Any]) -> None:

@@ -94,7 +94,8 @@ class DryRuns:
 
     def _propose(self, count: int, refusals: Mapping[int, Failure], stamp: int) -> None:
         """Log the first `count` commands of the intake, with an empty one in place of each that is refused."""
-        batch, callers = self._replica.intake.take(count)
+        commands, callers = self._replica.intake.take(count)
+        batch = self._tester.as_logged(commands)
         for position in refusals:
             batch[position] = _EMPTY_COMMAND
         self._replica.commands.propose_batch(batch, callers, stamp, self._replica.now_ms, refusals)

@@ -1,0 +1,123 @@
+"""The dry run of an engine whose handlers run nowhere else. The entry holds their recordings instead of the commands.
+
+A dry run counts only if its commands become the next entry, so each recording meets the state on which it was made.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+from msgspec.msgpack import Ext
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import SessionId
+from aegis_replication._base.recording_limit import RecordingTooLarge, require_recordable
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._core.services.storage_engines.dry_runner import DryRunMachine, DryRunner, Progress
+from aegis_replication._core.transactions import recordings
+from aegis_replication._core.transactions.engine_steps import EnginePart, decode_step
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import NO_SESSION
+from aegis_replication.state_machine.message import OwnCall
+
+_ENTRY_BYTES: Final = ReplicaLimits().frame_bytes  # of recordings, after which the entry ends
+_NIL_OR_BINARY: Final = b"\xc0\xc4\xc5\xc6"  # the first bytes of a body that opens a session, or is a step
+
+_encode = msgspec.msgpack.Encoder().encode
+_split = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
+
+PRUNING_REQUEST: Final = _encode((NO_SESSION, 0, 0, Ext(recordings.OF_PRUNING, b"")))
+"""The command by which a leader has its next dry run record some steps of a pruning."""
+
+
+class RecordingMachine(DryRunMachine, Protocol):
+    """An engine that can record what its handlers change."""
+
+    def record(self, run: Callable[[], Any]) -> tuple[Any, bytes]:
+        """Return the result of `run`, and the changes of the handlers that it has called."""
+
+    def record_pruning(self) -> tuple[bytes | None, bytes]:
+        """Call `prune` a few times, and return the next position and the changes."""
+
+    def replay(self, changes: bytes) -> None:
+        """Make recorded changes."""
+
+
+class Recorder(DryRunner):
+    """The CommandTester of a RecordedParticipant."""
+
+    _engine: RecordingMachine
+
+    def run(self, commands: Sequence[bytes], stamp: int) -> tuple[int, dict[int, Failure]]:
+        """Run the commands as a DryRunner does, and prepare `as_logged`."""
+        self._made: dict[int, Ext] = {}  # by position
+        self._size_bytes, self._until_ms = 0, self._sessions.clock_ms() + self._sessions.entry_ms
+        count, refusals = super().run(commands, stamp)
+        made = [self._made.get(each, recordings.NOT_RECORDED) for each in range(count)]
+        self._logged = [*map(self._with_recording, commands, made)]
+        return count, refusals
+
+    def as_logged(self, commands: list[bytes]) -> list[bytes]:
+        """Return the commands of the last `run` with their recordings."""
+        logged, self._logged, self._made = self._logged, [], {}
+        assert len(logged) == len(commands), f"{len(logged)} recordings for {len(commands)} commands"
+        return logged
+
+    def _repeat(self, progress: Progress) -> None:
+        """Replay the recordings so far, because their handlers might do something else the second time."""
+        for made in self._made.values():
+            self._engine.replay(recordings.unpack(made.data).changes)
+
+    def _call_handlers(
+        self, calls: list[Any], name: SessionId, progress: Progress, position: int | None
+    ) -> Failure | None:
+        """Record the command at `position`, or else a transaction's part. Return the refusal if a handler raises."""
+        place, self._command, forecast = len(self._made), calls[0], progress.forecast
+        try:
+            if type(self._command) is Ext:
+                result, changes = self._engine.record_pruning()
+                made = recordings.pack(place, result, changes, recordings.OF_PRUNING)
+            else:
+                run = partial(self._run_part, calls) if position is None else self._run_command
+                result, changes = self._engine.record(run)
+                made = recordings.pack(place, result, changes)
+            require_recordable(size_bytes := memoryview(made.data).nbytes)
+        except Exception as error:
+            refusal = self._refusal(self._command, error)
+            if type(error) is not RecordingTooLarge or type(self._command) is Ext:
+                return refusal
+            # As a result, it causes no handover. The changes aren't undone, so no further handler may run.
+            made, result, size_bytes = recordings.pack(place, refusal, recordings.NO_CHANGES), None, _ENTRY_BYTES
+        if result is not None:
+            forecast.add_result(name, result)
+        assert self.position is not None, "a handler has run without a position"
+        self._made[self.position] = made
+        self._size_bytes += size_bytes
+        # A replay is quicker than its handler, so the time of applied entries can't limit that of a dry run.
+        forecast.is_certain &= self._size_bytes < _ENTRY_BYTES and self._sessions.clock_ms() < self._until_ms
+        return None
+
+    def _run_command(self) -> Any:
+        """Return the result of the current command's handler, as a session keeps it."""
+        return self._own.sendable(self._engine.try_command(self._command), self._command)
+
+    def _run_part(self, calls: list[Any]) -> tuple[bytes, ...] | Failure:
+        """Return the encoded results of a part's handlers, or the first Failure."""
+
+        def results() -> Iterator[Any]:
+            """Run each handler when its result is needed."""
+            for self._command in calls:
+                yield self._run_command()
+
+        return self._own.collect_results(results())
+
+    def _with_recording(self, command: bytes, made: Ext) -> bytes:
+        """Return a command with its session, but with a recording in place of all that a handler would get."""
+        *session, raw = _split(command)
+        if memoryview(raw)[0] not in _NIL_OR_BINARY:
+            return _encode((*session, made))
+        if not self._commands_in(encoded := msgspec.msgpack.decode(raw)):
+            return command
+        step, part = decode_step(encoded), EnginePart((OwnCall(msgspec.Raw(_encode(made))),))
+        return _encode((*session, _encode(part if isinstance(step, EnginePart) else replace(step, part=part))))

@@ -1,0 +1,66 @@
+"""The pruning of an engine whose handlers run only on the leader. `prune` is recorded like a command.
+
+Otherwise, two versions of it could leave different row ids, and a recorded `where rowid = ?` would change another row.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+from aegis_replication._core.services.formats import format_refusal
+from aegis_replication._core.services.storage_engines.periodic import NO_CALLER
+from aegis_replication._core.services.storage_engines.recorder import PRUNING_REQUEST
+from aegis_replication._core.sharding.engine_shard import EngineShard, Range
+from aegis_replication._core.sharding.engine_splitter import (
+    PRUNES_PER_ENTRY_MAX,
+    PRUNING_ENTRY_MS,
+    REMEASURE_MS,
+    EngineSplitter,
+)
+from aegis_replication._core.transactions.recordings import OF_PRUNING, OUTDATED, NeedsRecordings, RecordedParticipant
+
+_RETRY_MS: Final = 5_000.0  # after `prune` has raised, or its request was dropped
+
+
+class RecordedShard(RecordedParticipant, EngineShard):
+    """An EngineShard that applies recordings, also those of its pruning."""
+
+    def prune_ahead(self, has_room: Callable[[], bool]) -> bytes | None:
+        """In a dry run: call `prune` for as long as one entry may, and return its next position, or None at the end."""
+        position, until_ms = self.range.pruned_to, self.clock_ms() + PRUNING_ENTRY_MS
+        assert position, f"{self.range} has nothing to prune"
+        for _ in range(PRUNES_PER_ENTRY_MAX):
+            if not (position := self._splittable.prune(position)) or self.clock_ms() >= until_ms or not has_room():
+                break
+        return position
+
+    def _run_recording(self, logged: Any) -> Any:
+        """Apply a recording. One of the pruning also sets its position."""
+        result = super()._run_recording(logged)
+        if logged.code != OF_PRUNING or result is OUTDATED:
+            return result
+        self.range = self.range.after_pruning(result and bytes(result))
+        return None
+
+
+class RecordedSplitter(EngineSplitter):
+    """An EngineSplitter that queues each part of the pruning among the commands, for their dry run."""
+
+    _requested: Range | None = None  # the state at the last request. Each applied step replaces that object
+    _request_position, _retry_ms = 0, -inf
+
+    def _prune(self) -> bool:
+        """Request the next steps once the last are applied, or log the end."""
+        replica, state = self._replica, self._shard.published_range
+        if replica.intake.finished_count < self._request_position:
+            return False
+        if state.awaits_end:
+            return super()._prune()
+        if (state is self._requested and replica.now_ms < self._retry_ms) or not replica.raft.may_propose:
+            return False
+        if format_refusal(replica.raft, NeedsRecordings(())):
+            return False
+        replica.intake.append(PRUNING_REQUEST, NO_CALLER)  # even if it is full, because pruning needs no room
+        self._requested, self._request_position = state, replica.intake.pin()
+        self._retry_ms, self._remeasure_ms = replica.now_ms + _RETRY_MS, replica.now_ms + REMEASURE_MS
+        return True

@@ -1,0 +1,123 @@
+"""The replicas of an engine whose handlers run only on the leader. They replay what the handlers have done.
+
+The log holds a *recording* in place of a command, and one in place of all commands of a transaction's part. It is an
+extension value of MessagePack, which no command can be, and which no client may send.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+from msgspec.msgpack import Ext
+
+from aegis_replication._core.transactions.engine_participant import EngineParticipant
+from aegis_replication.errors import IncompatibleVersion, InvalidCommand
+from aegis_replication.log import Entry
+from aegis_replication.log.frames import FORMAT_RECORDINGS
+from aegis_replication.state_machine.base import REFUSED, Failure
+from aegis_replication.state_machine.commands import Batch
+
+OF_HANDLERS: Final = 0
+OF_PRUNING: Final = 1
+"""The codes of the extension values. The result of a pruning is its next position."""
+
+OUTDATED: Final = Failure(REFUSED, "the command wasn't recorded on this state: send it again")
+
+_OTHER_BASE: Final = (
+    "its data holds a command of SQLiteEngine, which RecordedSQLiteEngine never runs: start the node with that base. "
+    "To change the base, stop all writes and transactions, make a backup, and restore it"
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class NeedsRecordings(Batch, frozen=True):
+    """Stands for any recording in the check of the entry format."""
+
+    format_lowest = FORMAT_RECORDINGS
+
+
+class Recording(NamedTuple):
+    """The changes and the result of a dry run."""
+
+    place: int  # how many recordings of its entry were made before it
+    status: int  # of a Failure, or 0
+    value: int | bool | bytes | tuple[bytes, ...] | None  # bytes are an encoded result, or the detail of the Failure
+    changes: msgspec.Raw  # only the engine reads them
+
+
+def pack(place: int, result: Any, changes: bytes, code: int = OF_HANDLERS) -> Ext:
+    """Return a recording as the log holds it. `result` is as a session keeps it."""
+    status = 0
+    if type(result) is Failure:
+        status, result = result.status, _encode(result.detail)
+    elif type(result) is msgspec.Raw:
+        result = bytes(result)
+    return Ext(code, _encode((place, status, result, msgspec.Raw(changes))))
+
+
+unpack = msgspec.msgpack.Decoder(Recording).decode
+
+NO_CHANGES: Final = _encode(())
+NOT_RECORDED: Final = pack(-1, None, NO_CHANGES)
+"""Takes the place of a command that its session or a transaction's hold is expected to keep from running."""
+
+
+class ReplayingMachine(Protocol):
+    """A DurableCommandMachine that can make recorded changes."""
+
+    def replay(self, changes: bytes) -> bool:
+        """Make the changes, or return False if the operator has ordered to skip the current entry."""
+
+
+class RecordedParticipant(EngineParticipant):
+    """An EngineParticipant that applies recordings, and never runs a handler."""
+
+    _machine: ReplayingMachine
+    _replayed = 0  # recordings of the current entry
+    _is_recorded = True
+
+    def _update_handlers_in_place(self) -> None:
+        """Refuse or run a recording whenever a command would be."""
+        super()._update_handlers_in_place()
+        self.handlers[Ext] = self.handlers[self.command_types[0]]
+
+    def _command_handler(self) -> Callable[[Any], Any]:
+        """Return the method that applies a recording."""
+        return self._run_recording
+
+    def check(self, command: Any) -> None:
+        """Do as `OwnMachine.check`, and raise InvalidCommand for a recording."""
+        if type(command) is Ext:
+            raise InvalidCommand(f"not a command of this {self.kind} machine: only a leader makes recordings")
+        super().check(command)
+
+    def begin(self, entry: Entry) -> None:
+        """Begin an entry."""
+        self._replayed = 0
+        super().begin(entry)
+
+    def _run_recording(self, logged: object) -> Any:
+        """Apply a recording, unless its dry run has misjudged which commands of the entry run before it."""
+        place, status, value, changes = _unpack_logged(logged)
+        if place != self._replayed or not self._machine.replay(changes):
+            return OUTDATED
+        self._replayed += 1
+        result = msgspec.Raw(value) if type(value) is bytes else value
+        return Failure(status, result) if status else result
+
+    def _results_of(self, part: Any) -> Any:
+        """Apply the recording of a part in its trial, and return its results, or a Failure."""
+        return self._run_recording(msgspec.msgpack.decode(part.operations[0].body)) if part.operations else ()
+
+    def _apply(self, part: Any) -> None:
+        """Apply a part that has passed its trial. The shard was held since then, so its recording is still valid."""
+        for call in part.operations:
+            self._machine.replay(_unpack_logged(msgspec.msgpack.decode(call.body)).changes)
+
+
+def _unpack_logged(logged: object) -> Recording:
+    """Return a logged recording. Raises IncompatibleVersion for a command, whose handler may not be deterministic."""
+    if type(logged) is not Ext:
+        raise IncompatibleVersion(_OTHER_BASE)
+    return unpack(logged.data)

@@ -1,0 +1,68 @@
+"""Records the handlers of a RecordedSQLiteEngine on the leader, and replays the recordings on each replica."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol, cast
+
+from aegis_replication._core.sharding.recorded_pruning import RecordedShard
+from aegis_replication._core.transactions.engine_participant import EngineParticipant
+from aegis_replication._server.storage_engines.dry_run_adapter import DryRunAdapter
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.log import Entry
+from aegis_replication.storage_engine import Splittable, StorageEngine
+
+_PRUNING_BYTES: Final = 2**19  # of changes, after which a recording takes no further call of `prune`
+
+
+class RecordingEngine(Protocol):
+    """The hooks of RecordedSQLiteEngine."""
+
+    skipped_entries: Any
+
+    def _aegis_record(self, run: Callable[[], Any]) -> tuple[Any, bytes]:
+        """Return the result of `run`, and the changes of the handlers that it has called."""
+
+    def _aegis_recorded_bytes(self) -> int:
+        """Return the size of the changes that the running `_aegis_record` has so far."""
+
+    def _aegis_replay(self, changes: bytes) -> None:
+        """Make recorded changes. Raises IncompatibleVersion if a statement has another outcome than on the leader."""
+
+
+class RecordingAdapter(DryRunAdapter):
+    """The RecordingMachine of one engine. Only its writer uses this."""
+
+    _is_timed = True
+
+    def __init__(self, engine: StorageEngine, own: EngineParticipant) -> None:
+        super().__init__(engine)
+        self._hooks, self._own = cast(RecordingEngine, engine), own
+        self.record, self.replay = self._hooks._aegis_record, self._hooks._aegis_replay
+
+    def record_pruning(self) -> tuple[bytes | None, bytes]:
+        """Call `prune` a few times, and return the next position and the changes."""
+        prune_ahead = cast(RecordedShard, self._own).prune_ahead
+        try:
+            return self.record(partial(prune_ahead, lambda: self._hooks._aegis_recorded_bytes() < _PRUNING_BYTES))
+        except Exception as error:
+            self._report(Splittable, error, "`prune`, for which calls without a key wait,")
+            raise
+
+
+def replay_in(engine: Any, entry: Entry, changes: bytes) -> bool:
+    """Make the changes of a recording in `entry`. Return False instead if the engine's `skipped_entries` names it."""
+    if engine.skipped_entries and _name_of(engine, entry) in engine.skipped_entries:
+        return False
+    try:
+        engine._aegis_replay(changes)
+    except IncompatibleVersion as error:
+        raise IncompatibleVersion(
+            f"{error}. No edit of a handler heals that. Give this node the leader's functions and version of SQLite, "
+            f"or else replace it. Only if all replicas halt here, add {_name_of(engine, entry)!r} to skipped_entries"
+        ) from None
+    return True
+
+
+def _name_of(engine: StorageEngine, entry: Entry) -> str:
+    """Return a name that no entry of another shard or cluster has."""
+    return f"{engine.replica.shard or 0}-{entry.index}-{entry.stamp:x}"

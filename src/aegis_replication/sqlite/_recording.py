@@ -1,0 +1,279 @@
+"""The writer's connection of RecordedSQLiteEngine, which records the statements of handlers, and replays them.
+
+No write can bypass the recorder: it marks the text of each statement, and the connection compiles only marked ones.
+"""
+
+import re
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Final, NoReturn, Self
+
+import msgspec
+
+from aegis_replication._base.recording_limit import require_recordable
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.sqlite._connection import ERRORS_OF_ALL_REPLICAS, GuardedConnection
+from aegis_replication.sqlite._statements import parse, plain_parameters, without_values
+
+_MARK: Final = "/* aegis */ "  # GuardedConnection's savepoints have it too
+
+# The steps of `with self.db:`. Any other step is [text, or number of an earlier one, values, error code if it fails].
+_ENTER, _LEAVE, _UNDO = range(3)
+
+_REPEATABLE_ERRORS: Final = ERRORS_OF_ALL_REPLICAS - {sqlite3.SQLITE_LOCKED}  # a replay has no open cursors
+
+_execute, _execute_many = sqlite3.Cursor.execute, sqlite3.Cursor.executemany
+_count_changes = sqlite3.Connection.total_changes.__get__
+_encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
+
+
+class _Tape:
+    """The steps of each handler that has run for one command, part of a transaction, or pruning."""
+
+    __slots__ = "handlers", "size_bytes", "texts"
+
+    def __init__(self) -> None:
+        self.handlers: list[list[msgspec.Raw | int]] = []
+        self.texts: dict[str, int] = {}
+        self.size_bytes = 0
+
+    def add_statement(self, sql: str, *rest: Any) -> None:
+        """Add a step at once, because the handler may reuse its parameters. Raises RecordingTooLarge."""
+        number = self.texts.setdefault(sql, count := len(self.texts))
+        step = _encode((sql if number == count else number, *rest))
+        self.handlers[-1].append(msgspec.Raw(step))
+        self.size_bytes += len(step)
+        require_recordable(self.size_bytes)
+
+    def end_block(self, step: int) -> None:
+        """Add the end of a block, or drop an empty block, as around a call of a query's handler."""
+        steps = self.handlers[-1]
+        if steps[-1] is _ENTER:
+            steps.pop()
+        else:
+            steps.append(step)
+
+
+class RecordingConnection(GuardedConnection):
+    """A GuardedConnection that records each statement unless it has only read."""
+
+    __slots__ = "_blocks", "_depth", "_tape", "_varying"
+
+    _has_compiled = _has_own_functions = False
+
+    def __init__(self, *arguments: Any) -> None:
+        self._tape: _Tape | None = None  # while it records
+        self._blocks = 0  # the open `with` blocks of the handler
+        self._depth = 0  # the running statements. A function that one calls may run another
+        self._varying = ""  # a function that the running statement has called, and that isn't declared deterministic
+        super().__init__(*arguments)
+        assert self._has_compiled, "this version of sqlite3 doesn't compile statements by calling their connection"
+
+    # --- recording ---
+
+    def record(self, run: Callable[[], Any]) -> tuple[Any, bytes]:
+        """Return the result of `run`, and the steps of the requests that it has served."""
+        self._tape = _Tape()
+        try:
+            return run(), _encode(self._tape.handlers)
+        finally:
+            self._tape = None
+
+    @property
+    def recorded_bytes(self) -> int:
+        """The size of the steps so far."""
+        return self._tape.size_bytes if self._tape else 0
+
+    def serve(self, handler: Callable[[Any], Any], request: object) -> Any:
+        """Return the result of a request's handler. If that raises, nothing that was recorded so far counts."""
+        if self._tape:
+            self._tape.handlers.append([])
+        self._blocks = self._depth = 0
+        try:
+            return GuardedConnection.serve(self, handler, request)
+        except BaseException:
+            self._tape = self._tape and _Tape()
+            raise
+
+    def __call__(self, sql: str, /) -> Any:
+        """Compile a statement. Every cursor of sqlite3 calls this, unless its text was compiled before."""
+        if not (self._is_own or str.startswith(sql, _MARK)):
+            raise sqlite3.ProgrammingError("this statement wouldn't be recorded: make cursors with self.db.cursor()")
+        self._has_compiled = True
+        return super().__call__(sql)
+
+    def execute(self, sql: str, parameters: Any = (), /, _cursor: Any = None, _run: Any = _execute) -> Any:
+        """Run one statement, and record it if necessary."""
+        run = self._run_one if _run is _execute else self._run_many
+        return GuardedConnection.execute(self, str.__str__(sql), parameters, _cursor, run)
+
+    def _run_one(self, cursor: sqlite3.Cursor, sql: str, parameters: Any) -> sqlite3.Cursor:
+        """Run and record a statement."""
+        if self._tape is None:
+            return _execute(cursor, _MARK + sql, parameters)
+        values, changes = self._begin_statement(sql, parameters), _count_changes(self)
+        try:
+            _execute(cursor, _MARK + sql, values)
+        except sqlite3.Error as error:
+            self._add_failed(sql, values, error)
+            raise
+        finally:
+            self._depth -= 1
+        if not (cursor.description and parse(sql).reads_if_it_has_rows) or _count_changes(self) != changes:
+            try:
+                self._add(sql, values)
+            except BaseException:
+                cursor.close()  # with RETURNING, it would prevent the next commit
+                raise
+        return cursor
+
+    def _run_many(self, cursor: sqlite3.Cursor, sql: str, rows: Iterable[Any]) -> sqlite3.Cursor:
+        """Run and record a statement for each row. The generator of the rows may run others in between."""
+        running = []
+
+        def recorded_rows() -> Iterator[Any]:
+            """Yield each row, and record it once it has run."""
+            for row in rows:
+                running.append(self._begin_statement(sql, row))
+                yield running[0]
+                self._depth -= 1
+                self._add(sql, running.pop())
+
+        try:
+            return _execute_many(cursor, _MARK + sql, rows if self._tape is None else recorded_rows())
+        except sqlite3.Error as error:
+            if running:
+                self._add_failed(sql, running[0], error)
+            raise
+        finally:
+            self._depth -= len(running)
+
+    def _begin_statement(self, sql: str, parameters: Any) -> Any:
+        """Count a statement as running, and return its values."""
+        values = plain_parameters(parameters)
+        if parse(sql).has_named_parameters and not isinstance(values, dict):  # Python 3.14 couldn't replay it
+            raise sqlite3.ProgrammingError("named parameters need a dict: pass one, or write ? for each parameter")
+        if not self._depth:
+            self._varying = ""
+        self._depth += 1
+        return values
+
+    def _add_failed(self, sql: str, values: Any, error: sqlite3.Error) -> None:
+        """Record a statement that has failed while it ran. It may have kept rows, or moved `last_insert_rowid()`."""
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code not in _REPEATABLE_ERRORS or self.fault or parse(sql).is_select:
+            return
+        assert self._calendar, "only the writer records"
+        try:  # Python 3.11 can report a value that it can't bind as the error of an earlier statement
+            for value in values.values() if isinstance(values, dict) else values:
+                self._calendar.execute("select ?", [value])
+            self(_MARK + sql)
+        except (sqlite3.Error, OverflowError, UnicodeError):
+            return
+        self._add(sql, values, code, running=1)
+
+    def _add(self, sql: str, *rest: Any, running: int = 0) -> None:
+        """Record a statement, or else fail its command, even if the handler catches the error."""
+        assert self._tape, "nothing is being recorded"
+        try:
+            if self._depth > running:
+                raise sqlite3.ProgrammingError("a function from `configure` can't write: write in the handler")
+            if self._varying:
+                raise sqlite3.ProgrammingError(
+                    f"each replica would call {self._varying}() again: compute the value in the handler, or pass "
+                    "deterministic=True to create_function if it depends only on its arguments"
+                )
+            self._tape.add_statement(sql, *rest)
+        except BaseException as error:
+            self.fault = error
+            raise
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        if self._tape:
+            self._blocks += 1
+            self._tape.handlers[-1].append(_ENTER)
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> Any:
+        GuardedConnection.__exit__(self, kind, error, traceback)
+        if self._tape and self._blocks:  # otherwise it is the savepoint of `serve`
+            self._blocks -= 1
+            self._tape.end_block(_LEAVE if kind is None else _UNDO)
+
+    # --- the functions from `configure` ---
+
+    def _replace_functions(self, clock: Any) -> None:
+        """Replace the functions that differ between replicas. All later ones are from `configure`."""
+        super()._replace_functions(clock)
+        self._has_own_functions = True
+
+    def create_function(self, name: str, narg: int, func: Any, *, deterministic: bool = False) -> None:
+        """Create a function, which a recorded statement may call only if it is deterministic."""
+        if self._has_own_functions and not deterministic:
+            func = self._noted(name, func)
+        super().create_function(name, narg, func, deterministic=deterministic)
+
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
+        """Create an aggregate for reads, because none can be declared deterministic."""
+        super().create_aggregate(name, n_arg, self._noted(name, aggregate_class))
+
+    def create_window_function(self, name: str, num_params: int, aggregate_class: Any, /) -> None:
+        """Create a window function for reads."""
+        super().create_window_function(name, num_params, self._noted(name, aggregate_class))
+
+    def _noted(self, name: str, function: Any) -> Any:
+        """Return a function that notes its name, and calls `function`. None, which removes a function, stays."""
+
+        def call(*values: Any) -> Any:
+            """Call `function`."""
+            self._varying = name
+            return function(*values)
+
+        return None if function is None else call
+
+    # --- replaying ---
+
+    def replay(self, changes: bytes) -> None:
+        """Run recorded steps. Raises IncompatibleVersion if one has another outcome than on the leader."""
+        replay_steps = partial(self._replay_steps, [])
+        for steps in _decode(changes):
+            if steps:
+                GuardedConnection.serve(self, replay_steps, steps)
+
+    def _replay_steps(self, texts: list[str], steps: list[Any]) -> None:
+        """Run the steps of one handler."""
+        cursor = sqlite3.Cursor(self)
+        try:
+            for step in steps:
+                if type(step) is int:
+                    self.__enter__() if step == _ENTER else self.__exit__(step == _UNDO or None, None, None)
+                    continue
+                sql, values, *failed = step
+                if type(sql) is str:
+                    texts.append(sql)
+                self._sql, self._reason = sql if type(sql) is str else texts[sql], ""
+                try:
+                    _execute(cursor, _MARK + self._sql, values)  # its first step makes all changes
+                except sqlite3.Error as error:
+                    if failed != [code := getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF]:
+                        if code not in ERRORS_OF_ALL_REPLICAS:
+                            raise
+                        cause = re.sub(r"""["'].*["']""", "?", str(error), flags=re.DOTALL)
+                        self._raise_difference(f"fails here ({cause})")
+                else:
+                    if failed:
+                        self._raise_difference("has failed there, but succeeds here")
+                if cursor.description:  # unread rows of RETURNING would prevent the next savepoint
+                    _execute(cursor, _MARK)
+        except BaseException as error:
+            self.fault = error  # otherwise a transaction that it has ended would be blamed on a conflict
+            raise
+        finally:
+            cursor.close()
+
+    def _raise_difference(self, outcome: str) -> NoReturn:
+        """Raise IncompatibleVersion for the current statement. Its values may be secret."""
+        statement = " ".join(without_values(self._sql).split())
+        raise IncompatibleVersion(f"a statement from the leader {outcome}: {statement:.200}") from None

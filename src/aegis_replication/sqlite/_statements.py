@@ -1,0 +1,74 @@
+"""The text and the parameters of a handler's statement, as a recording needs them."""
+
+import re
+import sqlite3
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+_PLAIN: Final = frozenset((type(None), int, float, str, bytes))
+_BASES: Final[dict[type, Any]] = {int: int.__int__, float: float.__float__, str: str.__str__}
+_QUOTED_NAME: Final = r""""[^"]*"|`[^`]*`|\[[^\]]*\]"""
+_COMMENT_NAME_OR_VALUE: Final = re.compile(
+    rf"(--[^\n]*|/\*.*?\*/)|({_QUOTED_NAME})|(?:'[^']*')+|(?<![\w?:@$])\d[\w.]*", re.DOTALL
+)
+
+
+class Statement(NamedTuple):
+    """The properties of a statement that its text shows."""
+
+    is_select: bool
+    reads_if_it_has_rows: bool  # `with` and `pragma` can write too, but then return no rows without RETURNING
+    has_named_parameters: bool
+
+
+@lru_cache(256)
+def parse(sql: str) -> Statement:
+    """Return the properties of a statement."""
+    bare = re.sub(_QUOTED_NAME, " name ", without_values(sql)).lower()
+    first = re.split(r"\W", bare, maxsplit=1)[0]
+    is_select = first in ("select", "values")
+    may_read = is_select or (first in ("with", "pragma") and "returning" not in bare)
+    return Statement(is_select, may_read, bool(re.search(r"(?<!\w)[:@$]\w", bare)))
+
+
+def without_values(sql: str) -> str:
+    """Return a statement without its comments, and with a question mark for each literal."""
+    return _COMMENT_NAME_OR_VALUE.sub(lambda found: " " if found[1] else found[2] or "?", sql).strip()
+
+
+def plain_parameters(parameters: Any) -> Any:
+    """Return the values that SQLite gets, so that no replica needs their classes or adapters.
+
+    What sqlite3 would refuse stays as it is.
+    """
+    if type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters)):
+        return tuple(parameters)
+    if isinstance(parameters, dict):
+        return _Named(parameters)
+    if not hasattr(parameters, "__getitem__"):
+        return parameters
+    return [_plain(parameters[place]) for place in range(len(parameters))]
+
+
+class _Named(dict[str, Any]):
+    """Collects those values of a dict for which a statement asks."""
+
+    def __init__(self, given: dict[str, Any]) -> None:
+        self._given = given
+
+    def __missing__(self, name: str) -> Any:
+        return self.setdefault(name, _plain(self._given[name]))
+
+
+def _plain(value: Any) -> Any:
+    """Return the value that SQLite gets for a parameter."""
+    if type(value) in _PLAIN:
+        return value
+    value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
+    for kind, convert in _BASES.items():
+        if isinstance(value, kind):
+            return convert(value)
+    with suppress(TypeError):
+        return bytes(memoryview(value))
+    return value
