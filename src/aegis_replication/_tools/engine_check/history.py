@@ -7,7 +7,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from aegis_replication._tools.engine_check.driver import Driver, HandlerRaised, Outcome, blaming, require
+from aegis_replication._tools.engine_check.driver import Driver, HandlerRaised, Outcome, Recorded, blaming, require
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.shard.map import Strategy
 from aegis_replication.storage_engine import DryRunFirst, StorageEngine
@@ -37,6 +37,7 @@ class History:
         self.commands, self.queries, self.end = [*commands], queries, len(commands)
         self.failed: list[FailedCommand] = []
         self.outcomes: list[Outcome] = []
+        self.recordings: list[Recorded] = []  # of a recorded engine, whose other replicas only replay
         self.answers: list[list[Outcome]] = []  # by position
         self.digests: list[bytes | None] = []
         self.changes: list[int] = []  # the positions whose next command changes an answer
@@ -92,7 +93,7 @@ class History:
         home = self.new_directory()
         engine = self._make(info := ReplicaInfo(home, home.name, strategy=self.strategy))
         engine.replica = info
-        with closing(Driver(engine, self.queries_reading_now.append)) as driver:
+        with closing(Driver(engine, self.queries_reading_now.append, self.recordings)) as driver:
             driver.open(directory or self.new_directory())
             yield driver
 
