@@ -341,7 +341,8 @@ class GuardedConnection(sqlite3.Connection):
             text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
             word = text.partition("\0")[0].lower()
             if word in ("localtime", "utc") or (place == start and word.startswith("subsec")):
-                self._refuse(f"'{word}' differs between replicas: use 'now', which is in UTC")
+                cure = "'now', which is in UTC" if word in ("localtime", "utc") else f"'now', '{word}'"
+                self._refuse(f"'{word}' differs between replicas: use {cure}")
             if word == "now":
                 moment = now or self._refuse("`schema` has no current time: insert such rows with a command")
                 values[place] = moment.isoformat(" ", "milliseconds")

@@ -135,6 +135,7 @@ class RecordingConnection(GuardedConnection):
         def recorded_rows() -> Iterator[Any]:
             """Yield each row, and record it once it has run."""
             for row in rows:
+                self._require_transaction()  # the generator may have caught a conflict that has ended it
                 running.append(self._begin_statement(sql, row))
                 yield running[0]
                 self._depth -= 1

@@ -1,6 +1,7 @@
 """An SQLiteEngine works with the other features of storage engines."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -81,6 +82,26 @@ async def test_refused_habit_fails_its_transaction_and_halts_no_shard():
                 await tx.commit()
 
         assert await db.call_all(command("select * from t")) == [[], []]
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["trial", "refusal"])
+@in_virtual_time
+async def test_undone_command_that_has_made_and_filled_a_full_text_table_halts_no_shard(is_refused):
+    def add_search(engine):
+        engine.db.executescript("create virtual table docs using fts5(body); insert into docs values ('tea')")
+        if is_refused:
+            raise aegis.CommandFailed("Refused", "")
+
+    async with running(shards=2) as (_, db):
+        tx = await aegis.TransactionCoordinator(db).begin()
+        for key in await keys_of_two_shards(db):
+            await tx.execute(command(add_search), key=key)
+        with pytest.raises(aegis.CommandFailed) if is_refused else nullcontext():
+            await tx.commit()
+
+        tables = await db.call_all(command("select count(*) from sqlite_schema where name = 'docs'"))
+
+    assert tables == [[[int(not is_refused)]]] * 2
 
 
 @with_and_without_shards

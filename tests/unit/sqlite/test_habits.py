@@ -1,4 +1,4 @@
-"""Each habit of SQLite's users is harmless or loud in an SQLiteEngine, on three nodes, with and without shards."""
+"""Each habit of SQLite's users is harmless or loud with both bases, on three nodes, with and without shards."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.sqlite import RecordedSQLiteEngine, SQLiteEngine
 from aegis_replication.storage_engine import Query
 from tests.support.sqlite_clusters import (
     Scripted,
@@ -25,7 +26,11 @@ from tests.support.sqlite_habits import DIVERGING, HARMLESS, REFUSED, SCHEMA
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
-pytestmark = pytest.mark.parametrize("shards", [None, 2], ids=["plain", "shards"])
+with_each_base = pytest.mark.parametrize(
+    ("base", "shards"),
+    [(SQLiteEngine, None), (SQLiteEngine, 2), (RecordedSQLiteEngine, 2)],
+    ids=["plain", "shards", "recorded"],
+)
 
 KEY = "key"
 APPLY_SECONDS = 0.2  # of virtual time, in which the followers learn of a commit and apply it
@@ -39,11 +44,11 @@ class Outcome(NamedTuple):
 
 
 @asynccontextmanager
-async def careless(shards):
+async def careless(base, shards):
     """Yield a cluster, its client, and a function that returns the tables of each replica that holds KEY."""
     files = {}
 
-    class Careless(Scripted):
+    class Careless(Scripted, base):
         schema = SCHEMA
 
         def open(self, directory):
@@ -61,10 +66,10 @@ async def careless(shards):
 
 @cache
 @in_virtual_time
-async def outcomes(shards):
+async def outcomes(base, shards):
     """Return the outcome of each habit. They share a cluster, because starting one costs more than several habits."""
     found = {}
-    async with careless(shards) as (cluster, db, read_replicas):
+    async with careless(base, shards) as (cluster, db, read_replicas):
         after = await read_replicas()
         for name, (request, *_) in (HARMLESS | REFUSED).items():
             await db.call(command("delete from t"), key=KEY)
@@ -80,35 +85,51 @@ async def outcomes(shards):
     return found
 
 
+@with_each_base
 @pytest.mark.parametrize("name", HARMLESS)
-def test_harmless_habit_leaves_what_its_author_meant_on_all_replicas(name, shards):
-    error, _, after, queried = outcomes(shards)[name]
+def test_harmless_habit_leaves_what_its_author_meant_on_all_replicas(name, base, shards):
+    error, _, after, queried = outcomes(base, shards)[name]
 
     assert error is None
     assert after == [after[0]] * 3
     assert queried == [value for (value,) in after[0]["t"]] == [*HARMLESS[name].values]
 
 
+@with_each_base
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused_habit_changes_no_replica(name, shards):
-    error, before, after, queried = outcomes(shards)[name]
+def test_refused_habit_changes_no_replica(name, base, shards):
+    error, before, after, queried = outcomes(base, shards)[name]
 
     assert type(error) is REFUSED[name].error
     assert (after, queried) == ([before] * 3, [])
 
 
+@with_each_base
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused_habit_is_told_what_to_write_instead(name, shards):
-    assert REFUSED[name].advice in str(outcomes(shards)[name].error)
+def test_refused_habit_is_told_what_to_write_instead(name, base, shards):
+    assert REFUSED[name].advice in str(outcomes(base, shards)[name].error)
 
 
+@pytest.mark.parametrize("shards", [None, 2], ids=["plain", "shards"])
 @pytest.mark.parametrize("name", DIVERGING)
 @in_virtual_time
 async def test_value_that_differs_between_replicas_is_reported(name, shards, monkeypatch):
     compare_often(monkeypatch)
-    async with careless(shards) as (cluster, db, _):
+    async with careless(SQLiteEngine, shards) as (cluster, db, _):
         await db.call(DIVERGING[name], key=KEY)
 
         await until(lambda: alarm(cluster))
 
         assert "the states of n1, n2, n3 differ" in alarm(cluster)
+
+
+@in_virtual_time
+async def test_random_values_and_clocks_are_equal_on_all_replicas_of_a_recorded_engine():
+    async with careless(RecordedSQLiteEngine, None) as (_, db, read_replicas):
+        for request in DIVERGING.values():
+            await db.call(request)
+
+        first, *others = await read_replicas()
+
+    assert len(first["t"]) == len(DIVERGING)
+    assert others == [first] * 2

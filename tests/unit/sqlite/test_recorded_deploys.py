@@ -1,0 +1,214 @@
+"""Any deploy may change the handlers of a RecordedSQLiteEngine, but not its base. A failed replay has a remedy."""
+
+import asyncio
+import re
+from itertools import count
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import ConfigError
+from aegis_replication.sqlite import RecordedSQLiteEngine
+from tests.support.sqlite_clusters import (
+    Scripted,
+    _engines_in_virtual_time,  # noqa: F401
+    command,
+    in_virtual_time,
+    query,
+    running,
+    until,
+)
+from tests.support.sqlite_recorded import NAMES, Accounts, Balance, Pay, accounts, deployment
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
+
+with_and_without_shards = pytest.mark.parametrize("shards", [None, 1])
+
+
+class Recorded(Scripted, RecordedSQLiteEngine):
+    pass
+
+
+with_each_change_of_base = pytest.mark.parametrize(("old", "new"), [(Scripted, Recorded), (Recorded, Scripted)])
+
+
+@pytest.mark.promise("With `RecordedSQLiteEngine`, no change of a handler")
+@in_virtual_time
+async def test_changed_handler_acts_only_while_its_node_leads_and_a_new_node_gets_the_same_rows():
+    async with deployment() as it:
+        await it.deploy(accounts(fee=3), "n3")
+        for leader in "n1", "n3", "n2":
+            await it.lead(leader)
+            await it.db.call(Pay("a", 10))
+        it.first = accounts(pay=lambda engine, command: 1 / 0)
+        await it.cluster.add_node()
+
+        assert [balance for _, balance, _ in await it.rows()] == [10, 17, 27]
+
+
+@in_virtual_time
+async def test_mistyped_handler_halts_nothing_and_its_leader_hands_over():
+    async with deployment() as it:
+        await it.deploy(accounts(pay=lambda engine, command: engine.db.execute("insret")), "n1")
+        await it.lead("n1")
+
+        with pytest.raises(aegis.InvalidCommand, match="syntax error"):
+            await it.db.call(Pay("a"))
+        await it.db.call(Pay("a"))
+
+        assert (len(await it.rows()), it.halts()) == (1, [])
+
+
+# --- splits ---
+
+
+async def split(it):
+    await asyncio.gather(*(it.db.call(Pay(name)) for name in NAMES))
+    [shard] = await it.db.shard_map()
+    await Cluster(it.db).split(shard.id, at="f", wait=False)
+
+
+@in_virtual_time
+async def test_only_the_leaders_prune_runs_while_payments_go_on():
+    pruners, is_done = set(), False
+
+    def prune(engine, after):
+        pruners.add(engine.replica.node)
+        engine.db.execute("insert into payments values ('', 0, ?)", [engine.replica.node])
+        engine.db.execute("delete from payments where name = '' and rowid % 2")
+        return Accounts.prune(engine, after)
+
+    async def pay(name):
+        paid = 1
+        while not is_done:
+            await it.db.call(Pay(name))
+            paid += 1
+        return paid
+
+    async with deployment(accounts(prune=prune), shards=1) as it:
+        await split(it)
+        payers = asyncio.gather(*map(pay, NAMES[:3]))
+        while len(await it.db.query_all(query("select 1"))) == 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        is_done = True
+
+        balances = await payers + [1] * len(NAMES[3:])
+
+        assert [await it.db.query(Balance(name)) for name in NAMES] == balances
+        assert len([row for row in await it.rows() if row[0]]) == sum(balances)
+        assert len(pruners) <= 2
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [lambda db: 1 / 0, lambda db: db.executemany("delete from t where v = ?", [[bytes(2**20)]] * 9)],
+    ids=["raises", "too large"],
+)
+@in_virtual_time
+async def test_failing_prune_waits_for_its_correction_while_calls_with_a_key_go_on(mistake, caplog):
+    mistakes = [mistake]
+
+    def prune(engine, after):
+        position = Accounts.prune(engine, after)
+        for each in mistakes:
+            each(engine.db)
+        return position
+
+    async with deployment(accounts(prune=prune), size=1, shards=1) as it:
+        await split(it)
+        await until(lambda: "`prune`, for which calls without a key wait, has raised" in caplog.text)
+        await asyncio.gather(*(it.db.call(Pay(name)) for name in NAMES))
+        mistakes.clear()
+
+        counts = await it.db.query_all(query("select count(*) from payments"))
+
+        assert sum(rows for [[rows]] in counts) == 2 * len(NAMES)
+        assert it.halts() == []
+
+
+# --- a failed replay ---
+
+
+def with_function(function, **members):
+    return accounts(configure=lambda _, db: db.create_function("f", 1, function, deterministic=True), **members)
+
+
+@with_and_without_shards
+@in_virtual_time
+async def test_replica_that_lacks_a_function_names_the_statement_without_its_values_and_is_healed_by_it(shards):
+    async with deployment(with_function(str.upper), shards=shards) as it:
+        await it.deploy(Accounts, "n3")
+        await it.db.call(command("insert into t /* 4711 */ values (f('secret') || 4711)"), key="a")
+        await until(it.halts)
+
+        [halt] = it.halts()
+        assert "fails here (no such function: f): insert into t values (f(?) || ?). No edit" in halt
+
+        await it.deploy(it.first, "n3")
+        assert (await it.rows("t"), it.halts()) == ([("SECRET4711",)], [])
+
+
+@with_and_without_shards
+@in_virtual_time
+async def test_entry_that_halts_all_replicas_is_skipped_by_its_name_and_nothing_else_is_lost(shards):
+    """The function is declared deterministic by mistake, and raises from its second call on."""
+    calls = count()
+    async with deployment(with_function(lambda value: value if next(calls) == 0 else 1 / 0), shards=shards) as it:
+        await it.db.call(Pay("a"))
+        with pytest.raises(aegis.AegisError):
+            await it.db.call(command("insert into t values (f(1))"), key="a", timeout=2)
+        await until(lambda: len(it.halts()) == 3)
+        [name] = {re.search(r"add '(\S+)' to skipped_entries", each)[1] for each in it.halts()}
+
+        it.first = accounts(skipped_entries=[name])
+        await it.deploy(it.first)
+        await it.db.call(Pay("a"))
+        await it.cluster.add_node()
+
+        assert (len(await it.rows()), await it.rows("t"), it.halts()) == (2, [], [])
+
+
+@in_virtual_time
+async def test_skipped_entries_as_one_text_is_refused():
+    with pytest.raises(aegis.InvalidArgument, match="skipped_entries must be a list"):
+        async with deployment(accounts(skipped_entries="0-1-2"), size=1):
+            pass
+
+
+# --- the other base ---
+
+
+@with_and_without_shards
+@with_each_change_of_base
+@in_virtual_time
+async def test_other_base_is_refused_at_the_start_and_takes_a_restored_backup(old, new, shards, tmp_path):
+    async with aegis.open(tmp_path / "old", state_machine=old, shards=shards) as db:
+        await db.call(command("insert into t values (1)"), key="a")
+        await db.backup(tmp_path / "backup")
+
+    with pytest.raises(ConfigError, match="make a backup, and restore it"):
+        async with aegis.open(tmp_path / "old", state_machine=new):
+            pass
+
+    await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new")
+    for directory, engine in ("old", old), ("new", new):
+        async with aegis.open(tmp_path / directory, state_machine=engine) as db:
+            assert await db.call(command("insert into t select max(v) + 1 from t returning v"), key="a") == [[2]]
+
+
+@with_each_change_of_base
+@in_virtual_time
+async def test_member_with_the_other_base_neither_leads_nor_applies_anything(old, new):
+    ran, engines = [], aegis.PerReplica(lambda replica: (new if replica.node == "n3" else old)())
+    async with running(engines, 3) as (cluster, db):
+        await db.call(
+            command(lambda e: ran.append(e.replica.node) or e.db.execute("insert into t values (1)").rowcount)
+        )
+        await until(lambda: cluster.nodes["n3"].status_report().replicas[1].repair)
+
+        with pytest.raises(aegis.AegisError):
+            await db.transfer_leader("n3", timeout=5)
+
+        assert await db.query(query("select v from t")) == [[1]]
+        assert "n3" not in ran
