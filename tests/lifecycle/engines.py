@@ -20,6 +20,7 @@ from aegis_replication.storage_engine import (
 )
 
 AMOUNT_MAX = 90  # a handler refuses a larger credit
+TYPO = "this version has a typo"  # the message of the error that some handlers of `recorded_engine` raise
 
 
 class Statement(NamedTuple):
@@ -131,6 +132,11 @@ class DurableRegisters(Registers, TransactionalEngine):
 def value_at(position: int) -> bytes:
     """Return the unique value that is written at a position of the record."""
     return b"value %06d" % position
+
+
+def can_meet_typo(transfer: int) -> bool:
+    """Return whether some versions of `recorded_engine` raise for the transfer with this number."""
+    return transfer % 8 == 7
 
 
 def _sync(path: Path) -> None:

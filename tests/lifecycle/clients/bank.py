@@ -18,7 +18,7 @@ from aegis_replication.transaction import Transaction, TransactionCoordinator
 from tests.lifecycle.clients.books import Books, Transfer, View
 from tests.lifecycle.clients.programs import Instance
 from tests.lifecycle.clients.workload import Workload
-from tests.lifecycle.engines import AMOUNT_MAX, Book, Show, Statement
+from tests.lifecycle.engines import AMOUNT_MAX, TYPO, Book, Show, Statement
 from tests.lifecycle.loss import Loss
 from tests.lifecycle.plan import PREFIXES
 from tests.lifecycle.processes import after, now
@@ -99,6 +99,9 @@ class Bank(Workload):
             self._end(transfer, "settled", is_applied=bool(await error.settle(timeout=10)))
         except AegisError as error:
             self._end(transfer, "failed", is_applied=isinstance(error, NotEverywhere))
+            if TYPO in str(error):
+                self.count("transfers refused for a typo")
+                raise CommandFailed("Typo", TYPO) from error  # any other exception of a handler ends the run
             raise
         except TimeoutError:
             assert limit.expired(), transfer

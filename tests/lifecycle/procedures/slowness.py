@@ -69,7 +69,7 @@ async def _endure(
     """Require service with the seconds of `flushes`, and the delay and bandwidth of `link` between all nodes."""
     await _begin(op, "Wait for slow disks or links")
     options = {}
-    if op.plan.state_machine.endswith("SQLiteRegisters") and (slowest := max(flushes.values(), default=0)) > 2.5:
+    if op.plan.has_dry_runs and (slowest := max(flushes.values(), default=0)) > 2.5:
         # With dry runs, a write can take four flushes, for which the manual advises a longer timeout.
         options["timeout"] = 4 * slowest + 1
         op.record.counts["excused: a longer timeout for dry runs on slow disks"] += 1

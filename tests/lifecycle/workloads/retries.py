@@ -3,9 +3,11 @@
 from collections.abc import Mapping
 
 import aegis_replication as aegis
+from aegis_replication.errors import Unavailable
 from tests.lifecycle.clients.bank import Bank
 from tests.lifecycle.clients.books import Transfer
-from tests.lifecycle.engines import Book
+from tests.lifecycle.engines import Book, can_meet_typo
+from tests.lifecycle.plan import RECORDED_ENGINE
 
 
 class Retries(Bank):
@@ -18,6 +20,9 @@ class Retries(Bank):
 
     async def send(self, db: aegis.Client, transfer: Transfer, timeout: float) -> None:
         [account] = transfer.amounts
+        has_typos = self.op.plan.state_machine == RECORDED_ENGINE
+        if has_typos and self.op.is_judging_progress and can_meet_typo(transfer.number):
+            raise Unavailable("the teller omits this write, because a leader hands over after an exception")
         if self.op.plan.state_machine:
             await db.call(Book(account, transfer.number, 0), timeout=timeout)
         else:

@@ -1,0 +1,46 @@
+"""The invariants of the rows of `recorded_engine`, whose handlers differ between the nodes."""
+
+from typing import Any
+
+from aegis_replication._server.storage_engines.adapter import EngineAdapter
+from tests.lifecycle.processes import CURRENT
+from tests.lifecycle.record import Invariant, Record
+
+EQUAL_ROWS = Invariant("replicas have equal rows")
+NO_LOST_UPDATE = Invariant("no recording loses an update")
+
+
+class RowInvariants:
+    """Checks the rows after each commit of an engine that has a `summary`. Creating it patches the adapter for good.
+
+    Replicas are compared at each entry with which several end a batch, and so also whenever they come to rest.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self.forget()
+        commit = EngineAdapter.commit
+
+        def commit_and_check(adapter: EngineAdapter, term: int, index: int, rows: Any) -> None:
+            commit(adapter, term, index, rows)
+            if hasattr(adapter.engine, "summary"):
+                self._check(adapter.engine, index)
+
+        EngineAdapter.commit = commit_and_check
+
+    def forget(self) -> None:
+        """Begin anew for a restored or recovered cluster."""
+        self._states: dict[tuple[int | None, int], tuple[str, bytes]] = {}  # by shard and index
+
+    def _check(self, engine: Any, index: int) -> None:
+        process = CURRENT.get()
+        if process.is_dead or not process.member:  # an offline tool may be making the next cluster
+            return
+        shard, (rows_hash, counted, computed) = engine.replica.shard, engine.summary()
+        place = f"after entry {index} of shard {shard}"
+        if counted != computed:
+            self._record.violate(NO_LOST_UPDATE, f"{place}, {process.name} has counted {computed} of {counted} writes")
+        self._record.counts["recorded engine: comparisons of rows"] += (shard, index) in self._states
+        first, first_hash = self._states.setdefault((shard, index), (process.name, rows_hash))
+        if first_hash != rows_hash:
+            self._record.violate(EQUAL_ROWS, f"{place}, those of {process.name} differ from those of {first}")
