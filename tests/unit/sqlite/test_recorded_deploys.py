@@ -3,10 +3,12 @@
 import asyncio
 import re
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server.node.machine_files import MachineFiles
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ConfigError
 from aegis_replication.sqlite import RecordedSQLiteEngine
@@ -195,6 +197,21 @@ async def test_other_base_is_refused_at_the_start_and_takes_a_restored_backup(ol
     for directory, engine in ("old", old), ("new", new):
         async with aegis.open(tmp_path / directory, state_machine=engine) as db:
             assert await db.call(command("insert into t select max(v) + 1 from t returning v"), key="a") == [[2]]
+
+
+@in_virtual_time
+async def test_node_starts_after_a_crash_between_the_files_that_name_its_base(tmp_path):
+    with patch.object(MachineFiles, "_sync_names", crash_if_base_is_named), pytest.raises(SystemError):
+        async with aegis.open(tmp_path, state_machine=Accounts, shards=1):
+            pass
+
+    async with aegis.open(tmp_path, state_machine=Accounts, shards=1) as db:
+        assert (await db.call(Pay("a")))[0] == 1
+
+
+def crash_if_base_is_named(files):
+    if (files._root / "recorded").exists():
+        raise SystemError
 
 
 @with_each_change_of_base
