@@ -14,7 +14,7 @@ from aegis_replication.errors import CommandFailed
 
 _DATES: Final = "date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"
 _CLOCKS: Final = {"current_date": "date", "current_time": "time", "current_timestamp": "datetime"}
-_IN_A_FIELD: Final = "send the value in a field of the command"
+_IN_A_FIELD: Final = "send the value in a field of the command, or with RecordedSQLiteEngine, compute it in Python"
 _VARYING: Final = {
     ("random", 0): _IN_A_FIELD,
     ("randomblob", 1): _IN_A_FIELD,
