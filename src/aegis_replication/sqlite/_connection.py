@@ -44,6 +44,11 @@ _ADVICE: Final = {  # by a part of SQLite's message
 _CURSORS_MAX: Final = 10_000  # after which the references to deleted ones are dropped
 _ENDED: Final = "a conflict has ended the transaction of all commands: replace ROLLBACK with ABORT"
 
+MARK: Final = "/* aegis */ "
+"""The start of each statement that a RecordingConnection may compile, unless it passes through `own`."""
+
+_ENTER_BLOCK, _LEAVE_BLOCK = f"{MARK}savepoint aegis_block", f"{MARK}release aegis_block"
+_RESET_ROWID: Final = f"{MARK}replace into aegis_rowid (rowid) values (0)"
 
 running: Final[dict[int, "GuardedConnection"]] = {}
 """The connection of each running handler, by its thread. A threading.local would cost three times as much."""
@@ -186,8 +191,8 @@ class GuardedConnection(sqlite3.Connection):
         """Return the result of a request's handler. It runs in a savepoint, and leaves nothing but its rows."""
         own, thread, kind, self.fault = self._own, get_ident(), None, None
         if own.lastrowid and self._calendar:  # it would show dry runs and restarts, and only an insert resets it
-            own.execute("/* aegis */ replace into aegis_rowid (rowid) values (0)")
-        own.execute("/* aegis */ savepoint aegis_block")
+            own.execute(_RESET_ROWID)
+        own.execute(_ENTER_BLOCK)
         running[thread] = self
         try:
             result = handler(request)
@@ -206,8 +211,8 @@ class GuardedConnection(sqlite3.Connection):
     def undo(self, savepoint: str) -> None:
         """Roll back to a savepoint. A newer full-text table would keep its buffer, and fail the commit with it."""
         if self.has_changed_schema:
-            self._own.execute("/* aegis */ savepoint aegis_flush")  # empties those buffers
-        self._own.execute(f"/* aegis */ rollback to {savepoint}")
+            self._own.execute(f"{MARK}savepoint aegis_flush")  # empties those buffers
+        self._own.execute(f"{MARK}rollback to {savepoint}")
 
     def disconnect(self) -> None:
         """Close the connection."""
@@ -231,8 +236,7 @@ class GuardedConnection(sqlite3.Connection):
         try:
             cursor = _run(_cursor or sqlite3.Connection.cursor(self, _Cursor), sql, parameters)
         except (sqlite3.Error, MemoryError) as error:
-            if self.has_changed_schema:  # a failed change stays in the cache, and its retry must meet the guards again
-                super().set_authorizer(self._authorize)
+            self._forget_failed_change()
             self.raise_explained(error)
         except OverflowError as error:
             raise OverflowError(f"{error}: store a number of more than 64 bits as text") from None
@@ -262,7 +266,7 @@ class GuardedConnection(sqlite3.Connection):
     def __enter__(self) -> Self:
         self._require_transaction()
         try:
-            self._own.execute("/* aegis */ savepoint aegis_block")
+            self._own.execute(_ENTER_BLOCK)
         except (sqlite3.Error, MemoryError) as error:
             self.raise_explained(error)
         return self
@@ -273,7 +277,7 @@ class GuardedConnection(sqlite3.Connection):
         try:
             if kind is not None:
                 self.undo("aegis_block")
-            self._own.execute("/* aegis */ release aegis_block")
+            self._own.execute(_LEAVE_BLOCK)
         except (sqlite3.Error, MemoryError) as error:
             self.fault = error  # the savepoint would pass for that of the block around it
             self.raise_explained(error)
@@ -286,6 +290,11 @@ class GuardedConnection(sqlite3.Connection):
             raise self.fault
         if not self.in_transaction and self._is_configured:
             raise sqlite3.ProgrammingError(_ENDED)
+
+    def _forget_failed_change(self) -> None:
+        """Expire the cached statements if one may have failed to change the schema. Its retry must meet the guards."""
+        if self.has_changed_schema:
+            super().set_authorizer(self._authorize)
 
     def raise_explained(self, error: Exception) -> NoReturn:
         """Raise the error of a handler's statement, or the reason behind it. Keep one that is this replica's own."""

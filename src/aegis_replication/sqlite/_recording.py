@@ -7,21 +7,23 @@ import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, Self
 
 import msgspec
 
 from aegis_replication._base.recording_limit import require_recordable
 from aegis_replication.errors import IncompatibleVersion
-from aegis_replication.sqlite._connection import ERRORS_OF_ALL_REPLICAS, GuardedConnection
+from aegis_replication.sqlite._connection import ERRORS_OF_ALL_REPLICAS, MARK, GuardedConnection
 from aegis_replication.sqlite._statements import parse, plain_parameters, without_values
-
-_MARK: Final = "/* aegis */ "  # GuardedConnection's savepoints have it too
 
 # The steps of `with self.db:`. Any other step is [text, or number of an earlier one, values, error code if it fails].
 _ENTER, _LEAVE, _UNDO = range(3)
 
-_REPEATABLE_ERRORS: Final = ERRORS_OF_ALL_REPLICAS - {sqlite3.SQLITE_LOCKED}  # a replay has no open cursors
+_QUOTED: Final = re.compile(r"""["'].*["']""", re.DOTALL)
+_VARIES: Final = (
+    "each replica would call {}() again: compute the value in a handler, or pass deterministic=True to create_function "
+    "if it depends only on its arguments"
+)
 
 _execute, _execute_many = sqlite3.Cursor.execute, sqlite3.Cursor.executemany
 _count_changes = sqlite3.Connection.total_changes.__get__
@@ -60,7 +62,8 @@ class RecordingConnection(GuardedConnection):
 
     __slots__ = "_blocks", "_depth", "_tape", "_varying"
 
-    _has_compiled = _has_own_functions = False
+    _has_compiled = False
+    _clock: Any = None  # set before `configure` runs. It returns None while `schema` does
 
     def __init__(self, *arguments: Any) -> None:
         self._tape: _Tape | None = None  # while it records
@@ -93,12 +96,13 @@ class RecordingConnection(GuardedConnection):
         try:
             return GuardedConnection.serve(self, handler, request)
         except BaseException:
-            self._tape = self._tape and _Tape()
+            if self._tape:
+                self._tape = _Tape()
             raise
 
     def __call__(self, sql: str, /) -> Any:
         """Compile a statement. Every cursor of sqlite3 calls this, unless its text was compiled before."""
-        if not (self._is_own or str.startswith(sql, _MARK)):
+        if not (self._is_own or str.startswith(sql, MARK)):
             raise sqlite3.ProgrammingError("this statement wouldn't be recorded: make cursors with self.db.cursor()")
         self._has_compiled = True
         return super().__call__(sql)
@@ -111,44 +115,44 @@ class RecordingConnection(GuardedConnection):
     def _run_one(self, cursor: sqlite3.Cursor, sql: str, parameters: Any) -> sqlite3.Cursor:
         """Run and record a statement."""
         if self._tape is None:
-            return _execute(cursor, _MARK + sql, parameters)
+            return _execute(cursor, MARK + sql, parameters)
         values, changes = self._begin_statement(sql, parameters), _count_changes(self)
         try:
-            _execute(cursor, _MARK + sql, values)
-        except sqlite3.Error as error:
+            _execute(cursor, MARK + sql, values)
+            if not (cursor.description and parse(sql).reads_if_it_has_rows) or _count_changes(self) != changes:
+                self._add(sql, values)
+        except BaseException as error:
+            if self.fault:
+                cursor.close()  # with RETURNING, it would prevent the next commit
             self._add_failed(sql, values, error)
             raise
         finally:
             self._depth -= 1
-        if not (cursor.description and parse(sql).reads_if_it_has_rows) or _count_changes(self) != changes:
-            try:
-                self._add(sql, values)
-            except BaseException:
-                cursor.close()  # with RETURNING, it would prevent the next commit
-                raise
         return cursor
 
     def _run_many(self, cursor: sqlite3.Cursor, sql: str, rows: Iterable[Any]) -> sqlite3.Cursor:
         """Run and record a statement for each row. The generator of the rows may run others in between."""
-        running = []
+        if self._tape is None:
+            return _execute_many(cursor, MARK + sql, rows)
+        depth, values = self._depth, ()
 
         def recorded_rows() -> Iterator[Any]:
             """Yield each row, and record it once it has run."""
+            nonlocal values
             for row in rows:
                 self._require_transaction()  # the generator may have caught a conflict that has ended it
-                running.append(self._begin_statement(sql, row))
-                yield running[0]
-                self._depth -= 1
-                self._add(sql, running.pop())
+                yield (values := self._begin_statement(sql, row))
+                self._add(sql, values)
+                self._depth = depth
 
         try:
-            return _execute_many(cursor, _MARK + sql, rows if self._tape is None else recorded_rows())
-        except sqlite3.Error as error:
-            if running:
-                self._add_failed(sql, running[0], error)
+            return _execute_many(cursor, MARK + sql, recorded_rows())
+        except BaseException as error:
+            if self._depth > depth:  # otherwise the generator has raised
+                self._add_failed(sql, values, error)
             raise
         finally:
-            self._depth -= len(running)
+            self._depth = depth
 
     def _begin_statement(self, sql: str, parameters: Any) -> Any:
         """Count a statement as running, and return its values."""
@@ -160,31 +164,31 @@ class RecordingConnection(GuardedConnection):
         self._depth += 1
         return values
 
-    def _add_failed(self, sql: str, values: Any, error: sqlite3.Error) -> None:
+    def _add_failed(self, sql: str, values: Any, error: BaseException) -> None:
         """Record a statement that has failed while it ran. It may have kept rows, or moved `last_insert_rowid()`."""
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if code not in _REPEATABLE_ERRORS or self.fault or parse(sql).is_select:
+        if code not in ERRORS_OF_ALL_REPLICAS or self.fault or parse(sql).is_select:
+            return
+        if code == sqlite3.SQLITE_LOCKED:  # by an open cursor, which a replay doesn't have
+            self.fault = error
             return
         assert self._calendar, "only the writer records"
         try:  # Python 3.11 can report a value that it can't bind as the error of an earlier statement
             for value in values.values() if isinstance(values, dict) else values:
                 self._calendar.execute("select ?", [value])
-            self(_MARK + sql)
+            self(MARK + sql)
         except (sqlite3.Error, OverflowError, UnicodeError):
             return
-        self._add(sql, values, code, running=1)
+        self._add(sql, values, code)
 
-    def _add(self, sql: str, *rest: Any, running: int = 0) -> None:
-        """Record a statement, or else fail its command, even if the handler catches the error."""
+    def _add(self, sql: str, *rest: Any) -> None:
+        """Record the running statement, or else fail its command, even if the handler catches the error."""
         assert self._tape, "nothing is being recorded"
         try:
-            if self._depth > running:
+            if self._depth > 1:
                 raise sqlite3.ProgrammingError("a function from `configure` can't write: write in the handler")
             if self._varying:
-                raise sqlite3.ProgrammingError(
-                    f"each replica would call {self._varying}() again: compute the value in the handler, or pass "
-                    "deterministic=True to create_function if it depends only on its arguments"
-                )
+                raise sqlite3.ProgrammingError(_VARIES.format(self._varying))
             self._tape.add_statement(sql, *rest)
         except BaseException as error:
             self.fault = error
@@ -208,11 +212,11 @@ class RecordingConnection(GuardedConnection):
     def _replace_functions(self, clock: Any) -> None:
         """Replace the functions that differ between replicas. All later ones are from `configure`."""
         super()._replace_functions(clock)
-        self._has_own_functions = True
+        self._clock = clock
 
     def create_function(self, name: str, narg: int, func: Any, *, deterministic: bool = False) -> None:
         """Create a function, which a recorded statement may call only if it is deterministic."""
-        if self._has_own_functions and not deterministic:
+        if self._clock and not deterministic:
             func = self._noted(name, func)
         super().create_function(name, narg, func, deterministic=deterministic)
 
@@ -229,6 +233,8 @@ class RecordingConnection(GuardedConnection):
 
         def call(*values: Any) -> Any:
             """Call `function`."""
+            if self._is_configured and self._clock() is None:
+                self._refuse(_VARIES.format(name))
             self._varying = name
             return function(*values)
 
@@ -248,33 +254,33 @@ class RecordingConnection(GuardedConnection):
         cursor = sqlite3.Cursor(self)
         try:
             for step in steps:
-                if type(step) is int:
-                    self.__enter__() if step == _ENTER else self.__exit__(step == _UNDO or None, None, None)
-                    continue
-                sql, values, *failed = step
-                if type(sql) is str:
-                    texts.append(sql)
-                self._sql, self._reason = sql if type(sql) is str else texts[sql], ""
-                try:
-                    _execute(cursor, _MARK + self._sql, values)  # its first step makes all changes
-                except sqlite3.Error as error:
-                    if failed != [code := getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF]:
-                        if code not in ERRORS_OF_ALL_REPLICAS:
-                            raise
-                        cause = re.sub(r"""["'].*["']""", "?", str(error), flags=re.DOTALL)
-                        self._raise_difference(f"fails here ({cause})")
+                if type(step) is list:
+                    if type(step[0]) is str:
+                        texts.append(step[0])
+                    else:
+                        step[0] = texts[step[0]]
+                    self._replay_statement(cursor, *step)
+                elif step == _ENTER:
+                    self.__enter__()
                 else:
-                    if failed:
-                        self._raise_difference("has failed there, but succeeds here")
-                if cursor.description:  # unread rows of RETURNING would prevent the next savepoint
-                    _execute(cursor, _MARK)
+                    self.__exit__(Exception if step == _UNDO else None, None, None)
         except BaseException as error:
             self.fault = error  # otherwise a transaction that it has ended would be blamed on a conflict
             raise
         finally:
             cursor.close()
 
-    def _raise_difference(self, outcome: str) -> NoReturn:
-        """Raise IncompatibleVersion for the current statement. Its values may be secret."""
-        statement = " ".join(without_values(self._sql).split())
-        raise IncompatibleVersion(f"a statement from the leader {outcome}: {statement:.200}") from None
+    def _replay_statement(self, cursor: sqlite3.Cursor, sql: str, values: Any, leaders_code: int = 0) -> None:
+        """Run a recorded statement, which must end as on the leader. The message omits values, which may be secret."""
+        self._sql, code, outcome = sql, 0, "has failed there, but succeeds here"
+        try:
+            if _execute(cursor, MARK + sql, values).description:  # its first step makes all changes
+                _execute(cursor, MARK)  # unread rows of RETURNING would prevent the next savepoint
+        except sqlite3.Error as error:
+            self._forget_failed_change()
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
+            if code not in ERRORS_OF_ALL_REPLICAS:
+                raise
+            outcome = f"fails here ({_QUOTED.sub('?', str(error))})"
+        if code != leaders_code:
+            raise IncompatibleVersion(f"a statement from the leader {outcome}: {without_values(sql):.200}")

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 _PLAIN: Final = frozenset((type(None), int, float, str, bytes))
 _BASES: Final[dict[type, Any]] = {int: int.__int__, float: float.__float__, str: str.__str__}
+_WRITES: Final = "insert", "update", "delete", "replace"
 _QUOTED_NAME: Final = r""""[^"]*"|`[^`]*`|\[[^\]]*\]"""
 _COMMENT_NAME_OR_VALUE: Final = re.compile(
     rf"(--[^\n]*|/\*.*?\*/)|({_QUOTED_NAME})|(?:'[^']*')+|(?<![\w?:@$])\d[\w.]*", re.DOTALL
@@ -25,14 +26,20 @@ class Statement(NamedTuple):
 @lru_cache(256)
 def parse(sql: str) -> Statement:
     """Return the properties of a statement."""
-    bare = re.sub(_QUOTED_NAME, " name ", without_values(sql)).lower()
+    bare = re.sub(_QUOTED_NAME, " name ", _without_literals(sql)).lower()
     first = re.split(r"\W", bare, maxsplit=1)[0]
-    is_select = first in ("select", "values")
-    may_read = is_select or (first in ("with", "pragma") and "returning" not in bare)
+    words = {*re.findall(r"\w+", bare)}
+    is_select = first in ("select", "values") or (first == "with" and words.isdisjoint(_WRITES))
+    may_read = is_select or (first in ("with", "pragma") and "returning" not in words)
     return Statement(is_select, may_read, bool(re.search(r"(?<!\w)[:@$]\w", bare)))
 
 
 def without_values(sql: str) -> str:
+    """Return a statement on one line, without any value. SQLite also takes an unknown name in double quotes for one."""
+    return " ".join(re.sub(r'(?:"[^"]*")+', "?", _without_literals(sql)).split())
+
+
+def _without_literals(sql: str) -> str:
     """Return a statement without its comments, and with a question mark for each literal."""
     return _COMMENT_NAME_OR_VALUE.sub(lambda found: " " if found[1] else found[2] or "?", sql).strip()
 

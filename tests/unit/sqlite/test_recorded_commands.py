@@ -10,7 +10,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._base import clock
 from aegis_replication._client.classes import instances
-from aegis_replication._core.services.storage_engines.periodic import NO_CALLER
+from aegis_replication._core.services.storage_engines import services
 from aegis_replication._core.transactions import recordings
 from aegis_replication.state_machine.message import OwnCall
 from aegis_replication.state_machine.sessions import SessionForecast
@@ -106,7 +106,7 @@ async def test_recording_is_refused_if_an_earlier_one_of_its_entry_was_not_appli
 
         def admit_after_repetition(*arguments):
             del replica.admit
-            admit(repeated, NO_CALLER, [])
+            admit(repeated, (-(2**60), 0), [])
             admit(*arguments)
 
         replica.admit = admit_after_repetition
@@ -230,3 +230,15 @@ async def test_commands_are_refused_until_all_members_support_entry_format_15():
     async with deployment(format_highest=14) as it:
         with pytest.raises(aegis.InvalidCommand, match=r"RecordedSQLiteEngine.* need entry format 15 .*: upgrade n1"):
             await it.db.call(Pay("a"))
+
+
+@in_virtual_time
+async def test_first_command_of_a_new_group_waits_for_the_entry_format(monkeypatch):
+    refusals, reply = [], services.reply_with
+    monkeypatch.setattr(services, "reply_with", lambda *parts: refusals.append(parts) or reply(*parts))
+
+    async with deployment() as it:
+        assert statuses(it.cluster)[0].format < 15
+
+        assert (await it.db.call(Pay("a")))[0] == 1
+        assert refusals == []

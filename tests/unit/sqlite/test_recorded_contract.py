@@ -30,7 +30,7 @@ class Audits(Query[list[tuple[float]]], frozen=True, tag=4):
 
 class Logins(RecordedSQLiteEngine, Splittable):
     kind = "logins"
-    schema = "create table tokens (user, token, at); create table audits (at)"
+    schema = "create table tokens (user, token, at); create table audits (at); create table prunings (at)"
 
     @handles(Issue)
     def issue(self, command):
@@ -52,6 +52,7 @@ class Logins(RecordedSQLiteEngine, Splittable):
     def prune(self, after):
         users = self.db.execute("select user from tokens").fetchall()
         self.db.executemany("delete from tokens where user = ?", [row for row in users if not self.replica.owns(*row)])
+        self.db.execute("insert into prunings values (?)", [time.time()])
 
 
 class WithRandomFunction(Logins):
@@ -79,6 +80,14 @@ class WithoutPruning(Logins):
         return None
 
 
+class WithFunctionInPruning(Logins):
+    def configure(self, db):
+        db.create_function("owns", 1, self.replica.owns)
+
+    def prune(self, after):
+        self.db.execute("delete from tokens where not owns(user)")
+
+
 def check(engine):
     check_machine(engine, [Issue("ada"), Issue("bob"), Audit()], [Tokens("ada"), Tokens("bob"), Audits()])
 
@@ -97,6 +106,7 @@ def test_check_accepts_random_values_and_clocks_in_handlers():
     [
         (WithRandomFunction, "a replay differs from its handler"),
         (WithStateOnSelf, "a replay differs from its handler"),
+        (WithFunctionInPruning, "keep a split from ending: .*each replica would call owns"),
         (WithoutPruning, "`prune` keeps another shard's data"),
     ],
 )

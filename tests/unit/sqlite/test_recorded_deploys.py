@@ -129,6 +129,21 @@ async def test_failing_prune_waits_for_its_correction_while_calls_with_a_key_go_
         assert it.halts() == []
 
 
+@in_virtual_time
+async def test_leader_whose_prune_alone_fails_hands_over():
+    culprits = []
+
+    def prune(engine, after):
+        culprits.append(engine.replica.node)
+        return 1 / 0 if engine.replica.node == culprits[0] else Accounts.prune(engine, after)
+
+    async with deployment(accounts(prune=prune), shards=1) as it:
+        await split(it)
+        await until(lambda: culprits)
+
+        assert len(await it.db.query_all(query("select 1"))) == 2
+
+
 # --- a failed replay ---
 
 
@@ -141,11 +156,11 @@ def with_function(function, **members):
 async def test_replica_that_lacks_a_function_names_the_statement_without_its_values_and_is_healed_by_it(shards):
     async with deployment(with_function(str.upper), shards=shards) as it:
         await it.deploy(Accounts, "n3")
-        await it.db.call(command("insert into t /* 4711 */ values (f('secret') || 4711)"), key="a")
+        await it.db.call(command("""insert into t /* 4711 */ values (f('sec' || "ret") || 4711)"""), key="a")
         await until(it.halts)
 
         [halt] = it.halts()
-        assert "fails here (no such function: f): insert into t values (f(?) || ?). No edit" in halt
+        assert "fails here (no such function: f): insert into t values (f(? || ?) || ?). No edit" in halt
 
         await it.deploy(it.first, "n3")
         assert (await it.rows("t"), it.halts()) == ([("SECRET4711",)], [])

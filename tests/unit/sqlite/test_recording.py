@@ -301,6 +301,42 @@ def test_rows_of_executemany_stay_unwritten_after_their_generator_has_caught_a_r
     assert len({*replicas.contents()}) == 1
 
 
+def test_schema_cannot_call_a_varying_function(tmp_path):
+    class Seeded(Recorded):
+        schema = f"{Plain.schema}; insert into ids default values"
+
+    with pytest.raises(aegis.InvalidArgument, match=r"schema fails: each replica would call varying\(\) again"):
+        Seeded().open(tmp_path)
+
+
+def test_command_is_refused_if_a_write_fails_because_of_an_open_cursor(replicas):
+    def handler(db):
+        db.execute("insert into box values (1, 0, 0), (2, 0, 0)")
+        for _ in db.execute("select * from box"):
+            with suppress(sqlite3.OperationalError):
+                db.execute("drop table notes")
+
+    (verb, error), _ = replicas.record(handler)
+
+    assert (verb, str(error)) == ("raises", "database table is locked")
+
+
+def test_replay_of_a_failed_drop_does_not_let_the_next_one_evade_its_guard(replicas):
+    def drop(db):
+        with suppress(sqlite3.IntegrityError):
+            db.execute("drop table t")
+
+    setup = "insert into t (id) values (1); create table held (id references t); insert into held values (1)"
+    for handler in (
+        lambda db: db.executescript(setup).rowcount,
+        drop,
+        lambda db: db.execute("delete from held").rowcount,
+    ):
+        replicas.replay(replicas.record(handler)[1])
+
+    assert "can change the rows of child" in str(replicas.record(drop)[0][1])
+
+
 def test_named_parameters_need_a_dict_because_later_versions_of_python_refuse_a_sequence(replicas):
     (_, error), _ = replicas.record(lambda db: db.execute("insert into notes values ($1)", [1]))
 
@@ -309,7 +345,7 @@ def test_named_parameters_need_a_dict_because_later_versions_of_python_refuse_a_
 
 def test_value_of_a_varying_function_can_be_read_and_then_stored(replicas):
     def handler(db):
-        [row] = db.execute("with one as (select ':a') select varying() || last(1) from one")
+        [row] = db.execute("with one as (select ':a' is_returning) select varying() || last(1) from one")
         db.execute("insert into notes values (?)", row)
         return row[0]
 

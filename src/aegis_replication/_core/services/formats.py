@@ -2,6 +2,7 @@
 
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.recordings import NeedsRecordings
 from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, FORMAT_UPDATES
 from aegis_replication.state_machine.base import Failure
@@ -34,7 +35,9 @@ def format_refusal(raft: Raft, command: Message) -> Failure | None:
 
 
 def _features_of(command: Message) -> str:
-    """Name the features that `command` uses. Only FORMAT_COORDINATION added several unrelated ones."""
+    """Name the features that `command` uses. Some formats have added several unrelated ones."""
+    if isinstance(command, NeedsRecordings):
+        return "the commands of RecordedSQLiteEngine"
     if command.format_lowest != FORMAT_COORDINATION:
         return ENTRY_FORMATS[command.format_lowest]
     if command.needs_tracking or isinstance(command, Track):

@@ -8,7 +8,6 @@ from math import inf
 from typing import Any, Final
 
 from aegis_replication._core.services.formats import format_refusal
-from aegis_replication._core.services.storage_engines.periodic import NO_CALLER
 from aegis_replication._core.services.storage_engines.recorder import PRUNING_REQUEST
 from aegis_replication._core.sharding.engine_shard import EngineShard, Range
 from aegis_replication._core.sharding.engine_splitter import (
@@ -19,6 +18,7 @@ from aegis_replication._core.sharding.engine_splitter import (
 )
 from aegis_replication._core.transactions.recordings import OF_PRUNING, OUTDATED, NeedsRecordings, RecordedParticipant
 
+_NO_CALLER: Final = -(2**60), 0  # no client has this connection, so the host drops the reply
 _RETRY_MS: Final = 5_000.0  # after `prune` has raised, or its request was dropped
 
 
@@ -60,7 +60,7 @@ class RecordedSplitter(EngineSplitter):
             return False
         if format_refusal(replica.raft, NeedsRecordings(())):
             return False
-        replica.intake.append(PRUNING_REQUEST, NO_CALLER)  # even if it is full, because pruning needs no room
+        replica.intake.append(PRUNING_REQUEST, _NO_CALLER)  # even if it is full, because pruning needs no room
         self._requested, self._request_position = state, replica.intake.pin()
         self._retry_ms, self._remeasure_ms = replica.now_ms + _RETRY_MS, replica.now_ms + REMEASURE_MS
         return True

@@ -24,8 +24,8 @@ OF_PRUNING: Final = 1
 OUTDATED: Final = Failure(REFUSED, "the command wasn't recorded on this state: send it again")
 
 _OTHER_BASE: Final = (
-    "its data holds a command of SQLiteEngine, which RecordedSQLiteEngine never runs: start the node with that base. "
-    "To change the base, stop all writes and transactions, make a backup, and restore it"
+    "its data holds a command of SQLiteEngine, which RecordedSQLiteEngine never runs: replace this node with an empty "
+    "one that has the base of the others. To change the base, restore a backup that has no unfinished transaction"
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from aegis_replication._core.sharding.recorded_pruning import RecordedShard
 from aegis_replication._core.transactions.engine_participant import EngineParticipant
@@ -10,6 +10,8 @@ from aegis_replication._server.storage_engines.dry_run_adapter import DryRunAdap
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.log import Entry
 from aegis_replication.storage_engine import Splittable, StorageEngine
+
+_Result = TypeVar("_Result")
 
 _PRUNING_BYTES: Final = 2**19  # of changes, after which a recording takes no further call of `prune`
 
@@ -19,7 +21,7 @@ class RecordingEngine(Protocol):
 
     skipped_entries: Any
 
-    def _aegis_record(self, run: Callable[[], Any]) -> tuple[Any, bytes]:
+    def _aegis_record(self, run: Callable[[], _Result]) -> tuple[_Result, bytes]:
         """Return the result of `run`, and the changes of the handlers that it has called."""
 
     def _aegis_recorded_bytes(self) -> int:

@@ -49,10 +49,16 @@ class Recorder(DryRunner):
 
     _engine: RecordingMachine
 
+    # The state of the current or last `run`.
+    _made: dict[int, Ext]  # the recordings, by position
+    _logged: list[bytes]
+    _size_bytes: int  # of the recordings
+    _until_ms: float  # a replay is quicker than its handler, so the time of applied entries can't limit a dry run
+    _command: Any  # whose handler runs
+
     def run(self, commands: Sequence[bytes], stamp: int) -> tuple[int, dict[int, Failure]]:
         """Run the commands as a DryRunner does, and prepare `as_logged`."""
-        self._made: dict[int, Ext] = {}  # by position
-        self._size_bytes, self._until_ms = 0, self._sessions.clock_ms() + self._sessions.entry_ms
+        self._made, self._size_bytes, self._until_ms = {}, 0, self._sessions.clock_ms() + self._sessions.entry_ms
         count, refusals = super().run(commands, stamp)
         made = [self._made.get(each, recordings.NOT_RECORDED) for each in range(count)]
         self._logged = [*map(self._with_recording, commands, made)]
@@ -73,30 +79,35 @@ class Recorder(DryRunner):
         self, calls: list[Any], name: SessionId, progress: Progress, position: int | None
     ) -> Failure | None:
         """Record the command at `position`, or else a transaction's part. Return the refusal if a handler raises."""
-        place, self._command, forecast = len(self._made), calls[0], progress.forecast
+        matches_state = True  # whether the dry run has only the recorded changes
         try:
-            if type(self._command) is Ext:
-                result, changes = self._engine.record_pruning()
-                made = recordings.pack(place, result, changes, recordings.OF_PRUNING)
-            else:
-                run = partial(self._run_part, calls) if position is None else self._run_command
-                result, changes = self._engine.record(run)
-                made = recordings.pack(place, result, changes)
-            require_recordable(size_bytes := memoryview(made.data).nbytes)
+            made, result = self._record(calls, is_part=position is None)
         except Exception as error:
             refusal = self._refusal(self._command, error)
             if type(error) is not RecordingTooLarge or type(self._command) is Ext:
                 return refusal
-            # As a result, it causes no handover. The changes aren't undone, so no further handler may run.
-            made, result, size_bytes = recordings.pack(place, refusal, recordings.NO_CHANGES), None, _ENTRY_BYTES
-        if result is not None:
-            forecast.add_result(name, result)
+            # Logged as a result, this causes no handover, which couldn't help.
+            made, result, matches_state = recordings.pack(len(self._made), refusal, recordings.NO_CHANGES), None, False
         assert self.position is not None, "a handler has run without a position"
         self._made[self.position] = made
-        self._size_bytes += size_bytes
-        # A replay is quicker than its handler, so the time of applied entries can't limit that of a dry run.
-        forecast.is_certain &= self._size_bytes < _ENTRY_BYTES and self._sessions.clock_ms() < self._until_ms
+        self._size_bytes += memoryview(made.data).nbytes
+        if result is not None:
+            progress.forecast.add_result(name, result)
+        if not matches_state or self._size_bytes >= _ENTRY_BYTES or self._sessions.clock_ms() >= self._until_ms:
+            progress.forecast.is_certain = False  # which ends the entry before the next handler
         return None
+
+    def _record(self, calls: list[Any], *, is_part: bool) -> tuple[Ext, Any]:
+        """Return the recording of a command, a part or a pruning, and its result. Raises what a handler raises."""
+        self._command = calls[0]
+        if type(self._command) is Ext:
+            code, (result, changes) = recordings.OF_PRUNING, self._engine.record_pruning()
+        else:
+            run = partial(self._run_part, calls) if is_part else self._run_command
+            code, (result, changes) = recordings.OF_HANDLERS, self._engine.record(run)
+        made = recordings.pack(len(self._made), result, changes, code)
+        require_recordable(memoryview(made.data).nbytes)
+        return made, result
 
     def _run_command(self) -> Any:
         """Return the result of the current command's handler, as a session keeps it."""
@@ -107,7 +118,8 @@ class Recorder(DryRunner):
 
         def results() -> Iterator[Any]:
             """Run each handler when its result is needed."""
-            for self._command in calls:
+            for command in calls:
+                self._command = command
                 yield self._run_command()
 
         return self._own.collect_results(results())
