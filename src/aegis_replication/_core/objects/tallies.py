@@ -35,10 +35,15 @@ class Placed(NamedTuple):
     tally: Tally
 
 
+def can_hold_counts(kind: type[Kind]) -> bool:
+    """Return whether a store of type `kind` can have the entries of a resettable count."""
+    return kind is ResettableCounter or kind is Bag or kind.SHAPE is Shape.FIELDS
+
+
 def find(kind: type[Kind], store: Store, place: Place = ()) -> Steps[list[Placed]]:
     """Return the tallies in a store."""
     found: list[Placed] = []
-    if kind is not ResettableCounter and kind is not Bag and kind.SHAPE is not Shape.FIELDS:
+    if not can_hold_counts(kind):
         return found
     for batch in batches(store.items()):
         for key, below in batch:

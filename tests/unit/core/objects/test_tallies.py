@@ -147,6 +147,29 @@ def test_owner_closes_its_tally_before_the_collector_adds_it_up():
     assert lab.values(COUNTER) == [4] * 3
 
 
+@pytest.mark.parametrize(
+    ("id", "count", "remove"),
+    [(COUNTER, ["increment"], ["reset"]), (BAG, ["add", "x"], ["discard", "x"])],
+    ids=["counter", "bag"],
+)
+def test_removal_is_applied_after_the_collection_it_observed(id, count, remove):
+    lab = Lab(**EAGER)
+    count_through(lab, "aaa", id, *count)
+    lab.wait_until(lambda: entry_count(lab.objects("a").store, *id) == 1, "collection")
+    lab.isolate("b")
+    here, there, counted = lab.objects("a").store, lab.objects("b").store, lab.replica("b", id).value()
+    assert entry_count(there, *id) == 2
+
+    lab.do("a", id, *remove)
+    removal = here.history.changes_from(here.actor, here.seen[here.actor], 1)
+    finish(there.merge_change(removal.actor, removal.first, *removal.changes))
+    assert lab.replica("b", id).value() == counted
+    lab.heal()
+    lab.wait_converged()
+
+    assert not any(lab.values(id))
+
+
 def test_collection_drops_an_element_that_was_removed_as_often_as_added():
     lab = Lab(**EAGER)
 
