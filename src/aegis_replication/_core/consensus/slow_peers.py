@@ -31,10 +31,15 @@ class SlowPeers:
         self._demands: dict[GroupId, _Demand] = {}  # of the groups that have recently lacked bandwidth
 
     def record(self, peer: NodeId, delay_ms: float, now_ms: float) -> None:
-        """Record that `peer` has owed an acknowledgement for `delay_ms`. A much shorter delay prolongs no long one."""
+        """Record that `peer` has owed an acknowledgement for `delay_ms`.
+
+        A much shorter delay halves a long one that is half expired, so that a peer which stays slow isn't forgotten.
+        """
         earlier_ms = self.delay_ms(peer, now_ms)
         if delay_ms >= max(SLOW_MS, earlier_ms / 2):
             self.delays[peer] = max(delay_ms, earlier_ms), now_ms + REMEMBERED_MS
+        elif delay_ms >= SLOW_MS and self.delays[peer][1] - now_ms < REMEMBERED_MS / 2:
+            self.delays[peer] = earlier_ms / 2, now_ms + REMEMBERED_MS
 
     def record_prompt(self, peer: NodeId) -> None:
         """Halve the delay of a peer that has acknowledged new entries within SLOW_MS, so that a few such end it."""

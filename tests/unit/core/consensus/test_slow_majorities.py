@@ -84,6 +84,38 @@ def test_election_counts_as_slow_for_a_slow_candidate_until_its_delay_is_forgott
     assert not internal.is_election_slow(raft, "c")
 
 
+def test_leader_stays_if_followers_with_equal_disks_have_once_needed_two_flushes():
+    raft, flush_ms = replicating(), 1500
+    state, term = internal.state(raft), raft.term
+    for peer in "bc":
+        state.slow_peers.record(peer, 2 * flush_ms + 100, state.now_ms)
+    until_ms, earlier = state.now_ms + 2 * REMEMBERED_MS, None
+
+    while state.now_ms < until_ms and raft.is_leader:
+        matched, flushed_ms = raft.log.last_index, state.now_ms + flush_ms
+        raft.propose(COMMANDS, b"x", count=1)
+        write = raft.take_output().write
+        while state.now_ms < flushed_ms:
+            time_out(raft)
+            for peer in "bc":
+                raft.step(peer, AppendReply(term, 0, matched + (state.now_ms >= flushed_ms)))
+        if earlier:  # each own write waits for the running flush and for its own
+            raft.on_persisted(earlier.number)
+        earlier = write
+
+    assert (raft.is_leader, raft.term) == (True, term)
+
+
+def test_long_delay_shrinks_to_that_of_a_peer_which_stays_slow():
+    peers = SlowPeers()
+    peers.record("b", 6400, now_ms=0)
+
+    for now_ms in range(0, 60_000, 500):
+        peers.record("b", 500, now_ms)
+
+    assert peers.delay_ms("b", 60_000) == 800
+
+
 def test_late_votes_elect_a_candidate_that_has_timed_out():
     raft = campaign(replica(voters="abcde"))
     term = raft.term
