@@ -15,6 +15,7 @@ import aegis_replication as aegis
 from aegis_replication.errors import Compacted, Unavailable
 from tests.lifecycle.clients.programs import Instance
 from tests.lifecycle.clients.workload import MOVING_KEYS, Workload
+from tests.lifecycle.nodes import Node
 from tests.lifecycle.plan import PREFIXES
 from tests.lifecycle.processes import now
 from tests.lifecycle.record import Invariant
@@ -73,9 +74,12 @@ class Watches(Workload):
             except Compacted as error:
                 if not watcher.is_current:
                     return
-                if copy.cluster == watcher.cluster:  # no run fills a history
+                if copy.cluster != watcher.cluster:
+                    self.count("cursors refused by a new cluster")
+                elif any(map(_has_filled_a_history, self.op.members)):  # only a burst does that
+                    self.count("excused: cursors beyond the history's limit")
+                else:
                     self.record.violate(RESUMES, f"{watcher.name}: {error}")
-                self.count("cursors refused by a new cluster")
                 self._copies[watcher.name] = Copy(cluster=watcher.cluster)
             await asyncio.sleep(0.2)
 
@@ -135,3 +139,10 @@ class Watches(Workload):
         self._is_compared.set()
         await self.op.ask(CATCHES_UP, check)
         self._is_compared.clear()
+
+
+def _has_filled_a_history(node: Node) -> bool:
+    """Return whether a node has added more bytes to one of its histories than that can hold."""
+    replicas = node.running.engine.replicas.values() if node.running else []
+    states = [ticking._machine.tracked for each in replicas if (ticking := each.machine_services.history)]
+    return any(state.history.appended_bytes > state.history.bytes_max for state in states if state)
