@@ -27,23 +27,27 @@ class SlowPeers:
 
     def __init__(self) -> None:
         self.delays: dict[NodeId, tuple[float, float]] = {}  # each peer's longest, and when it is forgotten
+        self._shorter: dict[NodeId, tuple[float, float]] = {}  # likewise, of the much shorter delays since that one
         self.saturated_ms: dict[NodeId, float] = {}  # when each last reported that this node's data only trickles in
         self._demands: dict[GroupId, _Demand] = {}  # of the groups that have recently lacked bandwidth
 
     def record(self, peer: NodeId, delay_ms: float, now_ms: float) -> None:
         """Record that `peer` has owed an acknowledgement for `delay_ms`.
 
-        A much shorter delay halves a long one that is half expired, so that a peer which stays slow isn't forgotten.
+        A much shorter delay prolongs no long one, but takes its place when that expires.
         """
         earlier_ms = self.delay_ms(peer, now_ms)
         if delay_ms >= max(SLOW_MS, earlier_ms / 2):
             self.delays[peer] = max(delay_ms, earlier_ms), now_ms + REMEMBERED_MS
-        elif delay_ms >= SLOW_MS and self.delays[peer][1] - now_ms < REMEMBERED_MS / 2:
-            self.delays[peer] = earlier_ms / 2, now_ms + REMEMBERED_MS
+            self._shorter.pop(peer, None)
+        elif delay_ms >= SLOW_MS:
+            shorter_ms, _ = self._shorter.get(peer, (0.0, now_ms))
+            self._shorter[peer] = max(delay_ms, shorter_ms), now_ms + REMEMBERED_MS
 
     def record_prompt(self, peer: NodeId) -> None:
         """Halve the delay of a peer that has acknowledged new entries within SLOW_MS, so that a few such end it."""
         delay_ms, until_ms = self.delays.pop(peer)
+        self._shorter.pop(peer, None)
         if delay_ms >= 2 * SLOW_MS:
             self.delays[peer] = delay_ms / 2, until_ms
 
@@ -52,12 +56,16 @@ class SlowPeers:
         delay_ms, until_ms = self.delays.get(peer, (0.0, now_ms))
         if now_ms < until_ms:
             return delay_ms
+        if peer in self._shorter:
+            self.delays[peer] = self._shorter.pop(peer)
+            return self.delay_ms(peer, now_ms)
         self.delays.pop(peer, None)
         return 0.0
 
     def forget(self, peer: NodeId) -> None:
         """Forget a peer whose connection has ended."""
         self.saturated_ms.pop(peer, None)
+        self._shorter.pop(peer, None)
         self.delays.pop(peer, None)
 
     def lacks_bandwidth(self, voters: tuple[NodeId, ...], now_ms: float) -> bool:

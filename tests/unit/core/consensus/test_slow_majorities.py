@@ -113,7 +113,16 @@ def test_long_delay_shrinks_to_that_of_a_peer_which_stays_slow():
     for now_ms in range(0, 60_000, 500):
         peers.record("b", 500, now_ms)
 
-    assert peers.delay_ms("b", 60_000) == 800
+    assert peers.delay_ms("b", 60_000) == 500
+
+
+def test_short_delay_does_not_prolong_the_wait_for_a_hung_disk_after_a_long_one():
+    raft = replicating()
+    state = internal.state(raft)
+    state.slow_peers.record("c", 6400, state.now_ms - REMEMBERED_MS)
+    state.slow_peers.record("c", 300, state.now_ms - 1000)
+
+    assert resignation_ms({"b": 0, "c": 0}, raft)[0] == pytest.approx(1200, abs=150)
 
 
 def test_late_votes_elect_a_candidate_that_has_timed_out():
