@@ -170,7 +170,7 @@ class RecordingConnection(GuardedConnection):
         if code not in ERRORS_OF_ALL_REPLICAS or self.fault or parse(sql).is_select:
             return
         if code == sqlite3.SQLITE_LOCKED:  # by an open cursor, which a replay doesn't have
-            self.fault = error
+            self.fault = sqlite3.OperationalError(f"{error}: read all rows with fetchall() before this statement")
             return
         assert self._calendar, "only the writer records"
         try:  # Python 3.11 can report a value that it can't bind as the error of an earlier statement

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 _PLAIN: Final = frozenset((type(None), int, float, str, bytes))
 _BASES: Final[dict[type, Any]] = {int: int.__int__, float: float.__float__, str: str.__str__}
-_WRITES: Final = "insert", "update", "delete", "replace"
+_WRITES: Final = "into", "update", "delete"  # not "replace", which is also a function
 _QUOTED_NAME: Final = r""""[^"]*"|`[^`]*`|\[[^\]]*\]"""
 _COMMENT_NAME_OR_VALUE: Final = re.compile(
     rf"(--[^\n]*|/\*.*?\*/)|({_QUOTED_NAME})|(?:'[^']*')+|(?<![\w?:@$])\d[\w.]*", re.DOTALL

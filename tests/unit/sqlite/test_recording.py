@@ -318,7 +318,18 @@ def test_command_is_refused_if_a_write_fails_because_of_an_open_cursor(replicas)
 
     (verb, error), _ = replicas.record(handler)
 
-    assert (verb, str(error)) == ("raises", "database table is locked")
+    assert (verb, str(error)) == (
+        "raises",
+        "database table is locked: read all rows with fetchall() before this statement",
+    )
+
+
+def test_failed_read_that_calls_the_function_replace_is_not_taken_for_a_write(replicas):
+    def handler(db):
+        with suppress(sqlite3.OperationalError):
+            db.execute("with one as (select varying() id) select json(replace(id, '', '') || '{') from one")
+
+    assert replicas.record(handler)[0] == ("returns", None)
 
 
 def test_replay_of_a_failed_drop_does_not_let_the_next_one_evade_its_guard(replicas):
