@@ -242,3 +242,13 @@ async def test_first_command_of_a_new_group_waits_for_the_entry_format(monkeypat
 
         assert (await it.db.call(Pay("a")))[0] == 1
         assert refusals == []
+
+
+@in_virtual_time
+async def test_command_names_the_stopped_member_for_which_the_entry_format_waits():
+    async with deployment() as it:
+        follower = min(it.cluster.nodes.keys() - {await it.cluster.wait_leader()})
+        await it.cluster.stop(follower)
+
+        with pytest.raises(aegis.Unavailable, match=f"need entry format 15 on all members: start {follower}"):
+            await it.db.call(Pay("a"))
