@@ -48,7 +48,10 @@ class KeyReads(Reads):
         return result, _SCANNED_ROW_BYTES * self._watches.take_scanned_rows()
 
     def confirm_late(self, queries: Sequence[Query]) -> None:
-        """Confirm `queries` by a round, along with all parked polls, which may have relied on the same stale clock."""
+        """Ask a majority to confirm the leader before `queries` are answered.
+
+        Do the same for all waiting polls, which may have trusted the same outdated reading of the clock.
+        """
         super().confirm_late([*queries, *(self._watches.polls.take_all() if self._watches else ())])
 
     def on_rows_loaded(self, ticket: int) -> None:
