@@ -8,7 +8,7 @@ import sys
 import time
 from collections import ChainMap
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 
@@ -17,6 +17,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status, local_sharding
 from aegis_replication.cluster import Cluster
+from aegis_replication.crdt import ORSet, PNCounter
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from tests.process import counting_engines, marked_counters
@@ -369,6 +370,68 @@ async def test_upgrade_and_rollback_during_joins_keep_every_acknowledged_write(
             await load.finish()
 
             assert await load.find_lost() == []
+        assert set(cluster.stop().values()) == {0}
+
+
+async def update_objects(db, load) -> tuple[int, int]:
+    """Update a counter and a set for as long as `load` runs. Return the acknowledged and the attempted increments."""
+    counter, elements = db.crdt("counter", PNCounter), db.crdt("set", ORSet)
+    acknowledged = attempted = 0
+    while not load.running.done():
+        attempted += 1
+        with suppress(aegis.OutcomeUnknown):  # its node has stopped before it replied
+            await counter.increment()
+            await elements.add(acknowledged)
+            acknowledged += 1
+        await asyncio.sleep(0.01)
+    return acknowledged, attempted
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.tcp_only
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_upgrade_and_rollback_during_replacements_keep_all_writes_and_objects(
+    shards, tmp_path, loaded, unpack_release
+):
+    """The third voter is replaced during each restart of another, by a node of the release that this one gets."""
+    source = unpack_release(EARLIER[LAST][0]) / "src"
+    sharding = shards and aegis.Sharding(shard_count=shards, adaptive=False)
+    with LocalProcesses(tmp_path / "cluster", sharding=sharding, environment=last_release(source)) as cluster:
+        await asyncio.to_thread(cluster.start_and_wait)
+        third_first = ",".join(node.client_address for node in reversed(cluster.nodes.values()))
+
+        async with loaded(cluster, SEED) as load, aegis.connect(third_first, timeout=HUNG_SECONDS) as db:
+            updating, new = asyncio.create_task(update_objects(db, load)), aegis.__version__
+            steps = ("n1", [new, LAST]), ("n2", [new, new]), ("n1", [LAST, new]), ("n2", [LAST, LAST])
+            for number, (name, expected) in enumerate(steps, 3):
+                await load.wait_more(100)
+                old, joiner, version = f"n{number}", cluster.add(f"n{number + 1}"), expected[name == "n2"]
+                await db.crdt("origins", ORSet, node=old).add(old)
+                joiner.options = [*cluster.nodes["n1"].options, "--learner"]
+                joiner.environment["PYTHONPATH"] = str(source)
+                if version != LAST:
+                    del joiner.environment["PYTHONPATH"]
+                joiner.start()
+                await db.replace_node(old, joiner.node, joiner.peer_address, wait=False)
+                await asyncio.to_thread(switch_release, cluster, name, source)
+                await db.replace_node(old, joiner.node, joiner.peer_address)
+                if shards:
+                    await Cluster(db).wait_at_rest(timeout=HUNG_SECONDS)
+                cluster.forget(old)
+                assert await asyncio.to_thread(versions, cluster) == [*expected, version]
+            await load.finish()
+            acknowledged, attempted = await updating
+
+            assert await load.find_lost() == []
+            for node in cluster.nodes:
+                count, elements, origins = [
+                    await db.crdt(*named, node=node).value(consistency="all")
+                    for named in (("counter", PNCounter), ("set", ORSet), ("origins", ORSet))
+                ]
+                assert 0 < acknowledged <= count <= attempted
+                assert elements >= {*range(acknowledged)}
+                assert origins == {"n3", "n4", "n5", "n6"}
         assert set(cluster.stop().values()) == {0}
 
 
