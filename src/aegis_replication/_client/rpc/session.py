@@ -23,6 +23,7 @@ class Session:
         self.floor = 1
         # Sequences above the floor whose writes have ended. Invariant: each is in (floor, next_sequence).
         self._answered: set[int] = set()
+        self.closing: list[int] = []  # the sequences of unknown writes that aren't closed yet, in ascending order
         self._window = 0  # how many sequence numbers, starting at the floor, may be in use
 
     def open(self, window: int) -> None:
