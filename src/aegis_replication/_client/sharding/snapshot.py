@@ -17,6 +17,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, Text, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group, Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
+from aegis_replication._client.rpc.shedding import Withdrawn
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication._client.sharding.shards import read_keys
@@ -168,6 +169,8 @@ class Snapshot:
             done = await self._write(batch, QUORUM, seconds, name=_OPEN)
         except OutcomeUnknown as error:  # the batch writes nothing
             raise DeadlineExceeded(f"{_OPEN}: {error.why}") from None
+        except Withdrawn as error:  # to the caller, this is a read that has run out of time
+            raise DeadlineExceeded(str(error)) from None
         marks = zip(parts, done.results, strict=True)
         return {shard: Position(*shard.tokens, id, revision + 1) for (shard, _), (id, revision) in marks}
 
