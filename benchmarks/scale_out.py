@@ -43,7 +43,8 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, nargs="*", default=[3, 9, 30, 100], help="with uniform keys")
     parser.add_argument("--skewed-nodes", type=int, nargs="*", default=[3, 9], help="with shards='auto' and a warm-up")
     parser.add_argument("--shards-per-node", type=int, default=1, help="with uniform keys")
-    parser.add_argument("--seconds", type=float, default=0.1, help="of virtual time, at 100 nodes; longer with fewer")
+    # With 100 nodes, one decision of the catalog blocks its leader for 85 ms, which must not fill the measurement.
+    parser.add_argument("--seconds", type=float, default=0.5, help="of virtual time, at 100 nodes; longer with fewer")
     parser.add_argument("--warm-up", type=int, default=120, help="the most virtual seconds for balancing")
     parser.add_argument("--rounds", type=int, default=5, help="of the check, which needs an idle machine; 0: none")
     parser.add_argument("--charts", type=Path, help="draw the charts into this directory")
