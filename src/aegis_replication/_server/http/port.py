@@ -87,6 +87,7 @@ class HttpPort:
         self.report: Reporter
         self._is_loopback = is_loopback(parse_address(listen, what=setting, any_port=True))
         self._port: Port | None = None
+        self._is_open = False
         self._tasks: list[asyncio.Task[None]] = []
         self._response_lock: asyncio.Lock
 
@@ -103,9 +104,11 @@ class HttpPort:
         """Prepare to answer on the running event loop. `start` does this too."""
         self.report = Reporter(f"node={self.node} port=http", asyncio.get_running_loop().time)
         self._response_lock = asyncio.Lock()
+        self._is_open = True
 
     async def stop(self) -> None:
         """Close everything at once. Callers lose nothing but an answer."""
+        self._is_open = False
         if self._port is not None:
             self._port.close()
             self._port = None
@@ -121,6 +124,9 @@ class HttpPort:
 
     def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a new connection, or turn it away if there are too many in all, or from its address."""
+        if not self._is_open:  # the event loop had accepted it before `stop`
+            writer.transport.abort()
+            return
         close_transport_on_fork(writer.transport)
         connection = HttpConnection(self, reader, writer)
         alike = sum(each.remote == connection.remote for each in self.connections)
@@ -234,16 +240,18 @@ class HttpConnection:
     def start(self, refusal: HttpResponse | None) -> None:
         """Answer requests, or send `refusal` and close."""
         self.task = asyncio.get_running_loop().create_task(self._run(refusal))
+        # A task that is cancelled before its first step would run no `finally`.
+        self.task.add_done_callback(self._close)
 
     async def _run(self, refusal: HttpResponse | None) -> None:
-        """Serve the caller, or turn it away, and close the connection."""
-        try:
+        """Serve the caller, or turn it away."""
+        with suppress(OSError, TimeoutError):  # the caller has left, or takes no answer, which was counted already
             await (self._serve() if refusal is None else self._send_final_response(refusal))
-        except (OSError, TimeoutError):
-            pass  # the caller has left, or takes no answer, which was counted already
-        finally:
-            self._port.connections.discard(self)
-            self._writer.transport.abort()
+
+    def _close(self, _task: asyncio.Task[None]) -> None:
+        """Close the connection, whose task has ended."""
+        self._port.connections.discard(self)
+        self._writer.transport.abort()
 
     async def _serve(self) -> None:
         """Answer requests until the caller leaves or breaks a limit."""

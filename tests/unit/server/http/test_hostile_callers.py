@@ -320,6 +320,19 @@ def test_stop_closes_all_connections() -> None:
     run(test)
 
 
+def test_stop_closes_connections_that_arrive_just_before_and_after_it() -> None:
+    async def test() -> None:
+        async with client_port() as opened:
+            before = Caller(opened)  # its task hasn't begun
+            await opened.stop()
+            after = Caller(opened)  # the event loop had accepted it before
+
+            assert (before.is_closed, after.is_closed) == (True, True)
+            assert not opened.connections
+
+    run(test)
+
+
 def test_connections_are_limited_per_client_address() -> None:
     async def test() -> None:
         async with client_port(limits=HttpLimits()) as opened:
