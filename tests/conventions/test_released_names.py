@@ -1,9 +1,9 @@
 """Every name that a release documented or exported can still be imported, with its members and parameters.
 
 tests/golden/released-names.txt holds the paths that README, docs, examples and benchmarks showed at 316b77d, 6b86c63,
-6d7b90e1, b60b47f1, 61251a93, e7efbc8d, bb1a3a88, 8c86adee, 105e7db8 and 965082f4, and the names of each `__all__`.
-released-members.txt holds their attributes, properties, methods and parameters. A release adds lines to both with
-tests/support/public_api.py; none is ever removed. The internal classes that only 0.1.0 showed get no further lines.
+6d7b90e1, b60b47f1, 61251a93, e7efbc8d, bb1a3a88, 8c86adee, 105e7db8, 965082f4 and 64c22c53, and the names of each
+`__all__`. released-members.txt holds their attributes, properties, methods and parameters. A release adds lines to both
+with tests/support/public_api.py; none is ever removed. The internal classes that only 0.1.0 showed get no more lines.
 
 replaced-members.txt lists the wiring between a node's own parts that 316b77d or 6b86c63 had and that a different design
 has replaced. Never add a line to it. moved-modules.txt lists the old paths of released modules.

@@ -14,10 +14,8 @@ from tests.golden.make_users import ROOT, SHOP
 from tests.support import variants
 from tests.support.own_machines import bank
 
-WITH_SHARDS = [
-    f"nodes-{commit}.tar.xz"
-    for commit in ("3e86c43", "b60b47f1", "61251a93", "e7efbc8d", "bb1a3a88", "8c86adee", "105e7db8", "965082f4")
-]
+COMMITS = ("3e86c43", "b60b47f1", "61251a93", "e7efbc8d", "bb1a3a88", "8c86adee", "105e7db8", "965082f4", "64c22c53")
+WITH_SHARDS = [f"nodes-{commit}.tar.xz" for commit in COMMITS]
 
 
 def unpack(name: str, into: Path, *folders: str) -> None:
@@ -26,7 +24,7 @@ def unpack(name: str, into: Path, *folders: str) -> None:
         archive.extractall(into, [member for member in archive if member.name.startswith(folders)])
 
 
-@variants.quick("nodes-965082f4.tar.xz")
+@variants.quick("nodes-64c22c53.tar.xz")
 @pytest.mark.parametrize("name", WITH_SHARDS)
 async def test_sharded_directory_of_earlier_release_stays_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./shards")
@@ -38,7 +36,7 @@ async def test_sharded_directory_of_earlier_release_stays_usable(name: str, tmp_
         assert (len(await db.shard_map()), await db.increment("total")) == (4, WRITES + 1)
 
 
-@variants.quick("nodes-965082f4.tar.xz")
+@variants.quick("nodes-64c22c53.tar.xz")
 @pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz", *WITH_SHARDS])
 async def test_unsharded_directories_of_earlier_release_stay_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./keys", "./seats")

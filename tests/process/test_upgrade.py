@@ -40,6 +40,7 @@ EARLIER = {
     "0.6.0": ("8c86adee", 13),
     "0.7.0": ("105e7db8", 14),
     "0.8.0": ("965082f4", 14),
+    "0.9.0": ("64c22c53", 15),
 }
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
 LAST = max(EARLIER)
@@ -222,12 +223,12 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.parametrize(
     ("version", "kind", "shards"),
     [
-        ("0.8.0", "keys", None),
-        ("0.8.0", "keys", 3),
-        ("0.8.0", "accounts", None),
-        ("0.8.0", "plain", None),
-        ("0.8.0", "transactional", 3),
-        *variants.long(("0.7.0", "keys", 3), ("0.6.0", "transactional", 3)),
+        ("0.9.0", "keys", None),
+        ("0.9.0", "keys", 3),
+        ("0.9.0", "accounts", None),
+        ("0.9.0", "plain", None),
+        ("0.9.0", "transactional", 3),
+        *variants.long(("0.8.0", "keys", 3), ("0.7.0", "keys", 3), ("0.6.0", "transactional", 3)),
         *variants.long(("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
     ],
 )
