@@ -86,6 +86,9 @@ class LocalCluster:
     ) -> None:
         if size not in range(1, CLUSTER_SIZE_MAX + 1):
             raise InvalidArgument(f"size = {size!r}: give 1 to {CLUSTER_SIZE_MAX} nodes, such as 3")
+        if misplaced := {name: value for name, value in raft.items() if name in Sharding.__struct_fields__}:
+            settings = ", ".join(f"{name}={value!r}" for name, value in misplaced.items())
+            raise TypeError(f"LocalCluster takes the settings of shards together: pass shards=Sharding({settings})")
         self.timeout = timeout
         self._lifecycle_lock = LifecycleLock()
         self._network = MemoryNetwork()

@@ -117,6 +117,18 @@ def test_invalid_cluster_size_is_rejected(size: Any) -> None:
         LocalCluster(size)
 
 
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"strategy": "range"}, "strategy='range'"),
+        ({"shard_count": 4, "replication_factor": 1, "heartbeat_interval": 20}, "shard_count=4, replication_factor=1"),
+    ],
+)
+def test_error_for_a_setting_of_shards_says_how_to_pass_it(settings: Any, advice: str) -> None:
+    with pytest.raises(TypeError, match=rf"pass shards=Sharding\({advice}\)$"):
+        LocalCluster(**settings)
+
+
 async def test_stop_rejects_unknown_node_and_start_rejects_running_node() -> None:
     async with LocalCluster(1) as cluster:
         with pytest.raises(InvalidArgument, match="no node 'n7'; the nodes are n1"):
