@@ -11,6 +11,7 @@ class TimedThread(threading.Thread):
 
     progressed_at = 0.0  # when its task began, or a handler last returned
     handler_durations: Histogram | None = None  # for the handlers of its task
+    abandoned_at: float | None = None  # the `progressed_at` of a handler that should end, so no later one is affected
 
 
 def record_handler(began_at: float) -> None:
@@ -19,6 +20,12 @@ def record_handler(began_at: float) -> None:
     if isinstance(thread, TimedThread) and thread.handler_durations is not None:
         thread.progressed_at = system_time()
         thread.handler_durations.observe(thread.progressed_at - began_at)
+
+
+def is_abandoned() -> bool:
+    """Return whether the node has asked this thread's running handler to end, because nobody needs its result."""
+    thread = threading.current_thread()
+    return isinstance(thread, TimedThread) and thread.abandoned_at == thread.progressed_at
 
 
 def record_progress() -> None:

@@ -1,8 +1,11 @@
 """The commands of a RecordedSQLiteEngine run on the leader, take effect once, and work with the other features."""
 
 import asyncio
+import sqlite3
 import uuid
+from contextlib import suppress
 from itertools import count
+from types import MappingProxyType
 
 import msgspec
 import pytest
@@ -15,7 +18,13 @@ from aegis_replication._core.transactions import recordings
 from aegis_replication.state_machine.message import OwnCall
 from aegis_replication.state_machine.sessions import SessionForecast
 from aegis_replication.storage_engine import Command, ShardKey, handles
-from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, statuses  # noqa: F401
+from tests.support.sqlite_clusters import (
+    Scripted,
+    _engines_in_virtual_time,  # noqa: F401
+    command,
+    in_virtual_time,
+    statuses,
+)
 from tests.support.sqlite_recorded import NAMES, Accounts, Balance, Pay, accounts, deployment
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -252,3 +261,39 @@ async def test_command_names_the_stopped_member_for_which_the_entry_format_waits
 
         with pytest.raises(aegis.Unavailable, match=f"need entry format 15 on all members: start {follower}"):
             await it.db.call(Pay("a"))
+
+
+@pytest.mark.parametrize("engine", [Scripted, Accounts])
+@pytest.mark.parametrize("rollback", ["rollback to mine", "/* undo */ ROLLBACK TRANSACTION TO SAVEPOINT mine"])
+@in_virtual_time
+async def test_rollback_to_a_savepoint_undoes_a_new_full_text_table(engine, rollback):
+    script = f"""insert into t values (1); savepoint mine; create virtual table docs using fts5(body);
+        insert into docs values ('tea'); {rollback}; release mine"""
+
+    async with deployment(engine) as it:
+        await it.db.call(command(lambda engine: engine.db.executescript(script).fetchall()))
+
+        assert await it.db.call(command("select name from sqlite_schema where name glob 'docs*'")) == []
+        assert await it.rows("t") == [(1,)]
+
+
+@in_virtual_time
+async def test_empty_script_after_a_caught_conflict_is_replayed():
+    def handler(engine):
+        with suppress(sqlite3.IntegrityError):
+            engine.db.execute("insert into t values (1)")
+        engine.db.execute("select * from t").fetchall()
+        engine.db.executescript("-- nothing to do")
+
+    async with deployment() as it:
+        for _ in range(3):
+            await it.db.call(command(handler))
+
+        assert (await it.rows("t"), it.halts()) == ([(1,)], [])
+
+
+@in_virtual_time
+async def test_parameters_in_another_mapping_than_a_dict_are_refused_clearly():
+    async with deployment(size=1) as it:
+        with pytest.raises(aegis.InvalidCommand, match="pass a dict"):
+            await it.db.call(command(lambda engine: engine.db.execute("select :a", MappingProxyType({"a": 1}))))

@@ -58,6 +58,13 @@ class SlowTasks:
         """Return, for each replica whose writer is stuck, what it is doing."""
         return {each.task.group: describe(each) for each in self._threads.running if _is_stuck(each)}
 
+    def abandon_unwanted(self) -> None:
+        """Ask the stuck handlers of dry runs and queries to end, if nobody needs their results any more."""
+        for each in self._threads.running:
+            progressed_at = each.thread.progressed_at  # read once, because the thread may begin its next task
+            if system_time() - progressed_at >= STUCK_SECONDS and not each.task.is_wanted(each.item, each.taken_ms):
+                each.thread.abandoned_at = progressed_at
+
     def metrics(self) -> Iterator[MetricSample]:
         """Yield the metrics of each engine."""
         ages = {each.task.group: system_time() - each.began_at for each in reversed(self._threads.running)}

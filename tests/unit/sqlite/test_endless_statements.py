@@ -1,0 +1,79 @@
+"""A node interrupts a stuck statement once nobody needs its result. These tests use real threads."""
+
+import threading
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._server.node import slow_tasks, stall_timer
+from aegis_replication.sqlite import RecordedSQLiteEngine, _connection
+from tests.support.sqlite_clusters import Scripted, command, query, running, until
+from tests.support.waiting import HUNG_SECONDS
+
+ENDLESS = "with recursive up(n) as (select 1 union all select n from up) select count(*) from up"
+
+
+class Plain(Scripted):
+    schema = "create table t (v); create virtual table box using rtree(id, a, b)"
+
+
+class Recorded(Plain, RecordedSQLiteEngine):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def _every_handler_is_stuck(monkeypatch):
+    monkeypatch.setattr(slow_tasks, "STUCK_SECONDS", 0.05)
+    monkeypatch.setattr(stall_timer, "_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(_connection, "_STEPS_PER_CHECK", 100_000)
+
+
+@pytest.mark.parametrize("engine", [Plain, Recorded])
+@pytest.mark.parametrize("statement", [ENDLESS, f"insert into t {ENDLESS}"], ids=["read", "write"])
+async def test_replica_continues_after_its_endless_command_is_refused(engine, statement):
+    blocked = []
+
+    def handler(engine):
+        blocked.append(engine.replica.node)
+        engine.db.execute("insert into box values (1, 2, 3)")  # an R-tree keeps a statement open until the rollback
+        engine.db.execute(statement)
+
+    async with running(engine, 3, timeout=HUNG_SECONDS) as (cluster, db):
+        with pytest.raises(aegis.InvalidCommand, match="stuck"):
+            await db.call(command(handler))
+        await db.call(command("insert into t values (1)"))
+
+        committed = max(node.replica().applied for node in cluster.nodes.values())
+        await until(lambda: cluster.nodes[blocked[0]].replica().applied >= committed)
+        await db.transfer_leader(blocked[0])
+        assert await db.query(query("select * from t union all select id from box")) == [[1]]
+
+
+async def test_endless_queries_free_their_readers_once_their_callers_have_left():
+    async with running(Recorded, timeout=HUNG_SECONDS) as (_, db):
+        for _ in range(Recorded.readers + 1):
+            with pytest.raises(TimeoutError):
+                await db.query(query(ENDLESS), timeout=0.1)
+
+        assert await db.query(query("select 1")) == [[1]]
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+async def test_long_statement_continues_while_its_result_is_needed(is_command, monkeypatch):
+    checks = threading.Semaphore(0)
+    abandon_unwanted = slow_tasks.SlowTasks.abandon_unwanted
+
+    def check(tasks):
+        abandon_unwanted(tasks)
+        checks.release()
+
+    def handler(engine):
+        while checks.acquire(blocking=False):
+            pass
+        for _ in range(5):  # longer than a stuck handler
+            assert checks.acquire(timeout=HUNG_SECONDS)
+        return engine.db.execute(ENDLESS.replace("n from up)", "n + 1 from up where n < 100000)")).fetchone()[0]
+
+    monkeypatch.setattr(slow_tasks.SlowTasks, "abandon_unwanted", check)
+    async with running(Recorded, timeout=HUNG_SECONDS) as (_, db):
+        assert await (db.call(command(handler)) if is_command else db.query(query(handler))) == 100_000
