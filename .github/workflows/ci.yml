@@ -41,8 +41,8 @@ jobs:
           python -m pip install --quiet "$(sed -n 's/^LOCK_TOOL := //p' Makefile)"
           uv python install 3.14 3.15
           uv python dir --bin >>"$GITHUB_PATH"
-      - name: Install micromamba, which provides Python for Windows
-        if: matrix.part == 'windows'
+      - name: Install micromamba, which provides Python for Windows and a newer SQLite
+        if: matrix.part == 'windows' || matrix.part == 'external'
         uses: mamba-org/setup-micromamba@v3
       - run: bash .ci/run ${{ matrix.part }}
       - name: Keep the source archive and the wheel of a release

@@ -1,0 +1,90 @@
+"""The guide's order of upgrading SQLite leaves all replicas equal, with two real versions."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.shard.catalog import Sharding
+from tests.external.sqlite_upgrade import prices
+from tests.external.sqlite_upgrade.prices import Compute, Price
+from tests.support.sqlite_clusters import tables_in
+from tests.support.waiting import HUNG_SECONDS
+
+NEWER = {"LD_PRELOAD": str(Path(__file__).parents[3] / "build/sqlite/lib/libsqlite3.so")}  # from the Makefile
+ROWS = 1000
+
+
+def version_with(environment):
+    program = [sys.executable, "-c", "import sqlite3; print(sqlite3.sqlite_version)"]
+    return subprocess.check_output(program, env=os.environ | environment, text=True).strip()
+
+
+def run_aegis(cluster, *words):
+    program = [sys.executable, "-m", "aegis_replication", *words, "--endpoints", cluster.endpoints]
+    done = subprocess.run(program, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def write_prices(cluster, first):
+    """Write rows, and return what the nodes' SQLite computes for one amount."""
+
+    async def write():
+        async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            await asyncio.gather(
+                *(db.call(Price(str(each), each / 100 + 0.005)) for each in range(first, first + ROWS))
+            )
+            return await db.query_all(Compute(2.675))
+
+    return asyncio.run(write())
+
+
+@pytest.mark.parametrize(
+    ("engine", "shards", "takes_snapshot"),
+    [("RecordedPrices", 4, True), ("Prices", None, True), pytest.param("RecordedPrices", None, False, id="control")],
+)
+def test_node_that_joins_after_an_upgrade_has_the_same_rows(engine, shards, takes_snapshot, tmp_path, request):
+    old, new = version_with({}), version_with(NEWER)
+    options = "--state-machine", f"{prices.__name__}:{engine}"
+    cluster = LocalProcesses(tmp_path, options=options, sharding=shards and Sharding(shard_count=shards))
+    request.addfinalizer(cluster.kill_all)
+    cluster.start_and_wait()
+    computed = write_prices(cluster, 0)
+    cluster.wait_caught_up()
+
+    if takes_snapshot:
+        run_aegis(cluster, "snapshot", "take")
+    notes = []
+    for name, node in cluster.nodes.items():
+        node.terminate()
+        node.environment |= NEWER
+        cluster.start_and_wait()
+        cluster.wait_answering(name)
+        cluster.wait_caught_up()
+        notes.append(new in run_aegis(cluster, "status"))
+    if write_prices(cluster, ROWS) == computed:
+        pytest.skip(f"SQLite {old} and {new} compute the same values: use a Python with a version before 3.43")
+    cluster.add("n4").start()
+    cluster.wait_answering("n4")
+    if shards:
+        run_aegis(cluster, "shard", "rebalance")
+    cluster.wait_caught_up()
+    for node in cluster.nodes.values():
+        node.terminate()
+
+    copies = defaultdict(dict)
+    for path in tmp_path.glob("n*/machines/[0-9]*/engine-state/engine.db"):
+        copies[path.parents[1].name][path.parents[3].name] = tuple(tables_in(path)["prices"])
+    assert any("n4" in each for each in copies.values())
+    assert sum(len(rows) for each in copies.values() for rows in each.values()) == 2 * ROWS * (3 if shards else 4)
+    assert all(len({*each.values()}) == 1 for each in copies.values()) == takes_snapshot
+    assert notes == [True, True, False]
+    warned = [f"changed from {old} to {new}" in node.log_path.read_text() for node in cluster.nodes.values()]
+    assert warned == [True, True, True, False]
