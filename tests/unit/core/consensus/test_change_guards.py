@@ -2,11 +2,29 @@
 
 import pytest
 
-from aegis_replication._core.consensus.changes import AddLearner, Promote, Remove, Replace, apply_change
+from aegis_replication._core.consensus import internal
+from aegis_replication._core.consensus.changes import (
+    MEMBERS_MAX,
+    VOTERS_MAX,
+    AddLearner,
+    Demote,
+    Promote,
+    Remove,
+    Replace,
+    SetAddress,
+    apply_change,
+)
 from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
-from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, MemberExists, NoPeerPort
+from aegis_replication.errors import (
+    ChangePending,
+    ChangeRefused,
+    InvalidArgument,
+    LearnerLags,
+    MemberExists,
+    NoPeerPort,
+)
 from tests.support.raft_replicas import COMMANDS, replicating, settle, time_out, told
 
 THREE = make_configuration("abc")
@@ -81,3 +99,42 @@ def test_no_change_begins_between_the_two_steps_of_a_joint_change():
 
     with pytest.raises(ChangePending, match="only its first step"):
         raft.propose_change(AddLearner("x"))
+
+
+def numbered(count):
+    return [f"n{number}" for number in range(count)]
+
+
+@pytest.mark.parametrize("count", [VOTERS_MAX + 2, MEMBERS_MAX + 2])
+@pytest.mark.parametrize("change", [Remove("n1"), Demote("n1"), SetAddress("n1", "n1.test:1")])
+def test_oversized_group_accepts_a_change_that_adds_nothing(count, change):
+    founded = make_configuration(numbered(count))
+
+    assert apply_change(founded, change) != founded
+
+
+def test_oversized_group_accepts_a_learner_but_no_further_voter():
+    grown = apply_change(make_configuration(numbered(VOTERS_MAX + 2)), AddLearner("x"))
+
+    with pytest.raises(InvalidArgument, match="28 voters and 28 members exceed the limits"):
+        apply_change(grown, Promote("x"))
+
+
+def test_pending_promotion_in_an_oversized_group_blocks_no_other_change():
+    members = make_configuration(numbered(VOTERS_MAX + 2))
+
+    for change in Replace("n1", "x"), Remove("n1"), AddLearner("y"):
+        members = apply_change(members, change)
+
+    assert (members.learners, members.promotions) == (("x", "y"), {"x": ""})
+
+
+@pytest.mark.parametrize(
+    "change", [AddLearner("x", promote=True), Promote("unknown"), Replace("n1", "n1"), AddLearner("x", "no address")]
+)
+def test_refused_automatic_change_raises_no_error(change):
+    raft = replicating("n0", voters=numbered(VOTERS_MAX))
+    before = raft.configuration
+
+    assert not internal.propose_automatic_change(raft, change)
+    assert raft.configuration == before
