@@ -251,6 +251,39 @@ def test_learner_may_crowd_its_host_only_if_one_more_failure_would_end_the_major
     assert View("a1 a2 b1 b2 c1", "b3", lost="a1 a2").settle() == "a2 b1 b2 b3 c1"
 
 
+@pytest.mark.parametrize("leaving", ["b1 c1 d1 e1", "a1 b1 c1 d1 e1"])
+def test_voters_that_leave_together_are_all_replaced(leaving):
+    view = View("a1 b1 c1 d1 e1", "f1 g1 h1 i1 j1", leaving=leaving)
+
+    voters = view.settle().split()
+
+    assert len(voters) == 5
+    assert set(voters).isdisjoint(leaving.split())
+
+
+def test_sole_remaining_voter_gets_no_second_unless_a_third_can_follow():
+    assert View("a1 b1 c1", "d1", leaving="b1 c1").next_step() is None
+    assert View("a1 b1 c1", "d1 e1", leaving="b1 c1").next_step() == Promote("d1")
+
+
+def test_removal_of_a_learner_leaves_a_sole_voter_alone():
+    view = View("a1", "b1 c1")
+    view.catalog.nodes["d1"] = CatalogNode(site=Site("d"), is_removed=True)
+
+    assert view.settle() == "a1"
+
+
+@pytest.mark.parametrize(
+    ("count", "promotions"), [(VOTERS_MAX, {}), (VOTERS_MAX + 2, {}), (VOTERS_MAX - 1, {"z1": ""})]
+)
+def test_replacement_makes_room_before_it_promotes_beyond_the_limit(count, promotions):
+    voters = [f"{'abc'[number % 3]}{number}" for number in range(count)]
+    view = View(" ".join(voters), "d1 e1 z1", leaving=" ".join(voters[3:]))
+    view.members = replace(view.members, promotions=promotions)
+
+    assert view.settle() == "a0 b1 c2 d1 e1"
+
+
 def test_lost_voter_of_the_most_crowded_host_is_demoted_first():
     assert View("a1 b1 b2 c1 d1 e1", lost="a1 b2").next_step() == Demote("b2")
 
