@@ -1,4 +1,4 @@
-"""The status has notes on a pending flush, a missing link between voters, and a distant learner."""
+"""The status has notes on a pending flush, a missing link between voters, and a distant or slow learner."""
 
 import asyncio
 
@@ -6,6 +6,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.consensus import internal
+from aegis_replication._core.consensus.slow_peers import SlowPeers
 from aegis_replication._core.protocol.status import GroupStatus, StatusReport
 from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication._server.observability.survey import SurveyedNode
@@ -140,3 +141,29 @@ def test_round_trips_on_a_congested_link_do_not_count_as_distance(monkeypatch):
     monkeypatch.setattr(internal, "is_congested", lambda raft, peer: True)
 
     assert notes_on_learner([280] * 4) == []
+
+
+@pytest.fixture
+def _slow_learner(monkeypatch):
+    monkeypatch.setattr(SlowPeers, "delay_ms", lambda peers, peer, now_ms: 400.0 if peer == "n2" else 0.0)
+
+
+@pytest.mark.usefixtures("_slow_learner")
+def test_learner_that_acknowledges_slowly_is_noted():
+    assert notes_on_learner([1] * 4) == [
+        "n2 may remain a learner, because it takes up to 400 ms to acknowledge a write: check its disk and link, or "
+        "write less"
+    ]
+
+
+@pytest.mark.usefixtures("_slow_learner")
+@pytest.mark.parametrize("options", [{"voter": False}, {"election_timeout": (500, 1000)}])
+def test_slow_learner_is_not_noted_unless_that_delays_its_promotion(options):
+    assert notes_on_learner([1] * 4, **options) == []
+
+
+@pytest.mark.usefixtures("_slow_learner")
+def test_distance_is_noted_instead_of_the_slowness_that_it_causes():
+    (note,) = notes_on_learner([400] * 4)
+
+    assert "a round trip to it takes 400 ms" in note
