@@ -31,7 +31,9 @@ _RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
 _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
 # The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
 _TLS_RECORD_PREFIXES: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
-_NO_TLS_MESSAGE: Final = "no response to the TLS handshake; the node may have been started without --tls-cert"
+_NO_TLS_MESSAGE: Final = (
+    "no response to the TLS handshake; the node may have been started without --tls-cert, or be down behind a proxy"
+)
 
 
 def certified_of(transport: asyncio.BaseTransport) -> Certified | None:

@@ -231,6 +231,17 @@ async def test_listening_on_non_local_name_raises_config_error(name_server: Any)
         await take_port("n1.test:0", what="peer address")
 
 
+@pytest.mark.parametrize(("host", "is_warned"), [("n1.test", True), ("localhost", False), ("127.0.0.1", False)])
+async def test_listening_on_a_machine_name_that_resolves_to_loopback_warns(
+    name_server: Any, caplog: pytest.LogCaptureFixture, host: str, is_warned: bool
+) -> None:
+    name_server.addresses[host] = ["127.0.0.1"]
+
+    (await take_port(f"{host}:0", what="peer address")).close()
+
+    assert (f"{host} stands for 127.0.0.1 here, so no other machine can connect" in caplog.text) == is_warned
+
+
 @variants.quick("asyncio")
 async def test_reserved_port_refuses_connections_until_it_serves() -> None:
     port = await take_port("127.0.0.1:0", what="peer address")

@@ -209,6 +209,26 @@ async def test_mismatched_handshake_reply_is_logged_once_and_retried(
     assert len([record for record in caplog.records if named in record.message]) == 1
 
 
+@pytest.mark.parametrize("answers", [False, True])
+async def test_address_that_sends_no_handshake_is_logged_once(
+    sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture, answers: bool
+) -> None:
+    caplog.set_level(logging.INFO, "aegis_replication.transport")
+    calls = []
+
+    async def hang_up(stranger: Any) -> None:
+        calls.append(await stranger.hello())
+        if answers:
+            await stranger.send(encode_hello(sandbox.own("n3")))
+            await stranger.reader.read()
+
+    address = await sandbox.server(hang_up)
+    await sandbox.peers_port({"n2": address})
+    await until(lambda: len(calls) >= 3)
+
+    assert caplog.text.count(f"{address} accepts, but sends no handshake") == (0 if answers else 1)
+
+
 @variants.quick("uvloop-length")
 @pytest.mark.parametrize(
     "answer",
