@@ -350,3 +350,14 @@ def test_every_setting_has_a_description() -> None:
     assert all(row.about for row in rows)
     assert len({row.key for row in rows}) == len(rows) > 15
     assert {row.key: row.unit for row in rows}["raft.snapshot_log_bytes"] == "bytes"
+
+
+@pytest.mark.parametrize(
+    ("count", "notes"), [(25, []), (26, ["cluster.peers: 26 initial voters exceed the limit of 25"])]
+)
+def test_too_many_initial_voters_are_accepted_with_a_note(tmp_path: Path, count: int, notes: list[str]) -> None:
+    peers = ", ".join(f'{{ id = {number}, address = "127.0.0.1:{7000 + number}" }}' for number in range(1, count + 1))
+
+    config = load(tmp_path, f"[cluster]\nnode_id = 1\npeers = [{peers}]")
+
+    assert [note.partition(",")[0] for note in config.notes()] == notes
