@@ -11,7 +11,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP
 from aegis_replication._server.node import Node
 from aegis_replication.state_machine.coordination import LimitHistory
 from aegis_replication.state_machine.sessions import IDLE_MS
-from tests.aging.measuring import count_references
+from tests.aging.measuring import count_references, measure_garbage
 
 KEYS = [b"key/%02d" % number for number in range(20)]
 HISTORY_ROWS = 2
@@ -101,6 +101,10 @@ class Deployment:
     def references(self) -> Counter[str]:
         """Count the references that the nodes, the client and the event loop hold."""
         return count_references([self, asyncio.get_running_loop()])
+
+    def garbage(self) -> Counter[str]:
+        """Return the bytes that only a garbage collection frees, by type."""
+        return measure_garbage([self, asyncio.get_running_loop()])
 
 
 def _size_of(file: Path) -> int:

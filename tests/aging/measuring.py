@@ -3,7 +3,8 @@
 import gc
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -55,14 +56,55 @@ def count_references(roots: Iterable[object]) -> Counter[str]:
     counts as a reference, too.
     """
     gc.collect()
-    modules = [
-        module
+    counts = Counter[str]()
+    for value, owner, referents in _walk([*roots, *_package_globals()], {}):
+        counts[owner] += len(value) // 1024 if isinstance(value, bytes | bytearray | str) else len(referents)
+    return counts
+
+
+@contextmanager
+def without_collections() -> Iterator[None]:
+    """Collect the garbage, and then let it accumulate, as it does on a server."""
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+def measure_garbage(roots: Iterable[object]) -> Counter[str]:
+    """Return the bytes that only a garbage collection frees, by the name of their type.
+
+    The collector doesn't list strings and most containers of rows. They count if the garbage reaches them, and neither
+    `roots` nor the package's globals do.
+    """
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        gc.collect()
+    finally:
+        gc.set_debug(0)
+    garbage, gc.garbage[:] = [*gc.garbage], []
+    alive = {id(value): value for value, _, _ in _walk([*roots, *_package_globals()], {})}
+    sizes = Counter[str]()
+    for value, _, _ in _walk(garbage, alive):
+        sizes[type(value).__name__] += sys.getsizeof(value)
+    return sizes
+
+
+def _package_globals() -> list[object]:
+    """Return the namespaces of the package's modules."""
+    return [
+        vars(module)
         for name, module in [*sys.modules.items()]
         # Other tests import the backends for Django, whose lazy settings raise an error even in `isinstance`.
         if name.partition(".")[0] == PACKAGE and not name.startswith(f"{PACKAGE}.contrib.django")
     ]
-    waiting = [(each, "root") for each in (*roots, *map(vars, modules))]
-    seen, counts = {}, Counter[str]()
+
+
+def _walk(roots: Iterable[object], seen: dict[int, object]) -> Iterator[tuple[Any, str, list[object]]]:
+    """Yield each object that `roots` reach and `seen` lacks, the package's type that holds it, and its referents."""
+    waiting = [(each, "root") for each in roots]
     while waiting:
         value, owner = waiting.pop()
         if id(value) not in seen:
@@ -72,9 +114,8 @@ def count_references(roots: Iterable[object]) -> Counter[str]:
             if str(kind.__module__).startswith(PACKAGE):
                 owner = kind.__qualname__
             referents = _referents(value)
-            counts[owner] += len(value) // 1024 if isinstance(value, bytes | bytearray | str) else len(referents)
+            yield value, owner, referents
             waiting += [(each, owner) for each in referents]
-    return counts
 
 
 def _referents(value: Any) -> list[object]:

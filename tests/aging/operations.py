@@ -14,6 +14,10 @@ from tests.aging.deployments import KEYS, Account, Deployment, Embedded, Servers
 RANGES = Sharding("range", 1, auto_rebalance=False, adaptive=False)
 TWO_SHARDS = Sharding("hash", 2, adaptive=False)
 TWO_LOCAL_SHARDS = Sharding("hash", 2, replication_factor=1, adaptive=False)
+PADDING = bytes(20_000)  # makes a log, a history or a row stand out in the garbage of a replica
+
+# The bytes that a closed client, an emptied replica and a stopped node may leave to the garbage collector.
+CLIENT, REPLICA, NODE = 80_000, 130_000, 1_000_000
 
 
 @dataclass(frozen=True)
@@ -24,6 +28,7 @@ class Operation:
     deployment: type[Deployment] = Servers
     nodes: int = 3
     shards: Sharding | None = None
+    garbage_bytes: int = 20_000  # that a repetition may leave in reference cycles
 
 
 @dataclass
@@ -34,8 +39,8 @@ class User:
 async def split_and_merge(servers: Servers, name: str) -> None:
     (shard,) = (await servers.operator.shards()).shards
     await servers.operator.split(shard.id, at=KEYS[10])
-    await servers.db.put(KEYS[0], name)
-    await servers.db.put(KEYS[-1], name)
+    await servers.db.put(KEYS[0], name.encode() + PADDING)
+    await servers.db.put(KEYS[-1], name.encode() + PADDING)
     halves = [each.id for each in (await servers.operator.shards()).shards]
     donor, receiver = halves if int(name[-1]) % 2 else reversed(halves)
     await servers.operator.merge(donor, into=receiver)
@@ -46,7 +51,7 @@ async def move(servers: Servers, name: str) -> None:
     (shard,) = (await servers.operator.shards()).shards
     (spare,) = {*servers.cluster.nodes} - {*shard.voters}
     await servers.operator.move(shard.id, "n2" if spare == "n1" else "n1", spare)
-    await servers.db.put(KEYS[0], name)
+    await servers.db.put(KEYS[0], name.encode() + PADDING)
 
 
 async def add_and_remove_node(servers: Servers, name: str) -> None:
@@ -160,22 +165,22 @@ async def crdt_object(servers: Servers, name: str) -> None:
 
 
 OPERATIONS = {
-    "split and merge": Operation(split_and_merge, shards=RANGES),
-    "move": Operation(move, nodes=4, shards=RANGES),
-    "node": Operation(add_and_remove_node),
-    "node with shards": Operation(add_and_remove_node, shards=TWO_SHARDS),
-    "restart": Operation(restart, shards=TWO_SHARDS),
+    "split and merge": Operation(split_and_merge, shards=RANGES, garbage_bytes=4 * REPLICA),
+    "move": Operation(move, nodes=4, shards=RANGES, garbage_bytes=REPLICA),
+    "node": Operation(add_and_remove_node, garbage_bytes=NODE),
+    "node with shards": Operation(add_and_remove_node, shards=TWO_SHARDS, garbage_bytes=NODE),
+    "restart": Operation(restart, shards=TWO_SHARDS, garbage_bytes=NODE),
     "leader transfer": Operation(transfer_leader),
     "backup": Operation(back_up, shards=TWO_SHARDS),
-    "restore": Operation(back_up_and_restore, Embedded),
-    "restore with shards": Operation(back_up_and_restore, Embedded, shards=TWO_LOCAL_SHARDS),
-    "open and close": Operation(open_write_close, Embedded),
-    "open and close with shards": Operation(open_write_close, Embedded, shards=TWO_LOCAL_SHARDS),
+    "restore": Operation(back_up_and_restore, Embedded, garbage_bytes=NODE),
+    "restore with shards": Operation(back_up_and_restore, Embedded, shards=TWO_LOCAL_SHARDS, garbage_bytes=NODE),
+    "open and close": Operation(open_write_close, Embedded, garbage_bytes=NODE),
+    "open and close with shards": Operation(open_write_close, Embedded, shards=TWO_LOCAL_SHARDS, garbage_bytes=NODE),
     "lease": Operation(lease, shards=TWO_SHARDS),
     "lock": Operation(lock, shards=TWO_SHARDS),
     "semaphore": Operation(semaphore, shards=TWO_SHARDS),
     "index": Operation(index, shards=TWO_SHARDS),
-    "user": Operation(user, shards=TWO_SHARDS),
+    "user": Operation(user, shards=TWO_SHARDS, garbage_bytes=CLIENT),
     "queue": Operation(queue, shards=TWO_SHARDS),
     "instance": Operation(instance, shards=TWO_SHARDS),
     "object": Operation(crdt_object),

@@ -14,7 +14,7 @@ import pytest
 from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication.storage import directory
 from tests.aging.deployments import RUN_INTERVAL_SECONDS, Deployment, Servers
-from tests.aging.measuring import PACKAGE, count_calls, uncounted
+from tests.aging.measuring import PACKAGE, count_calls, uncounted, without_collections
 from tests.aging.operations import OPERATIONS, Operation, back_up_and_restore
 from tests.support import variants, virtual_time
 from tests.support.disk_extra import import_or_skip
@@ -61,6 +61,7 @@ GROWTH_MAX = {
 }
 TYPE_REFERENCES_MAX = 80  # by which those of any one type may grow, which covers the requests that are under way
 CALLS_FACTOR_MAX = 1.5
+GARBAGE_DATA_SHARE_MAX = 0.1  # of an operation's `garbage_bytes`: the byte strings, which hold entries and values
 
 # A node's shards arrive and leave as in "move", which covers that for the disk store at a third of the cost.
 CASES = [case for case in product(OPERATIONS, ("memory", "disk")) if case != ("node with shards", "disk")]
@@ -109,8 +110,11 @@ async def age(operation: Operation, deployment: Deployment, repetitions: int):
         for _ in range(times - COUNTED):
             await operation.repeat(deployment, next(names))
         await deployment.end_unused_sessions()
-        calls = [await count_calls(operation.repeat(deployment, next(names))) for _ in range(COUNTED)]
+        with without_collections():
+            calls = [await count_calls(operation.repeat(deployment, next(names))) for _ in range(COUNTED)]
+            garbage = deployment.garbage()
         state, references = await deployment.measure(), deployment.references()
+        state |= {"garbage": garbage.total() // COUNTED, "data in garbage": garbage["bytes"] // COUNTED}
         return state | {"memory": references.total(), "calls": min(calls)}, references
 
     await deployment.start(operation.nodes)
@@ -143,3 +147,5 @@ def test_repetition_grows_only_counters(name, store, tmp_path, monkeypatch, reco
     assert {key: (before[key], after[key]) for key in limits if after[key] > limits[key]} == {}
     assert {kind: number for kind, number in added.items() if number > TYPE_REFERENCES_MAX} == {}
     assert after["calls"] <= before["calls"] * CALLS_FACTOR_MAX
+    assert after["garbage"] <= operation.garbage_bytes
+    assert after["data in garbage"] <= operation.garbage_bytes * GARBAGE_DATA_SHARE_MAX

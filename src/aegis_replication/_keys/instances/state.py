@@ -169,6 +169,13 @@ class Instances:
         self.tables = {name: table for name, table in tables.items() if not table.is_empty}
         self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
 
+    def free_memory(self) -> Iterator[None]:
+        """Remove all instances from memory in steps. Rows on disk stay."""
+        tables, self.tables, self.staged = self.tables, {}, []
+        for table in tables.values():
+            yield from table.rows.free_memory()
+        self._decode_row.cache_clear()
+
     # --- queries ---
 
     def query_handlers(self) -> dict[type, Callable[[Any], Any]]:
