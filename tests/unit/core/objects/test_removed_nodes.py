@@ -1,0 +1,115 @@
+"""Tests of CRDT objects around a node that is slow or unreachable at its removal, and may keep running or return."""
+
+import asyncio
+
+import pytest
+
+from aegis_replication._core.objects.store import ObjectLimits
+from tests.support.object_clusters import on_nodes
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+
+
+def cart_on(cluster, node, name="cart"):
+    return cluster.client().crdt(name, "ORSet", node=node)
+
+
+async def lose(cluster, node):
+    """Remove `node` while it is down."""
+    await cluster.kill(node)
+    cluster.heal()
+    await cluster.client().remove_node(node)
+
+
+@on_nodes()
+async def test_copy_from_a_returning_node_revives_nothing_of_a_deleted_object(cluster):
+    await cart_on(cluster, "n3").add("deleted", consistency="all")
+    cluster.partition(["n3"])
+    await cart_on(cluster, "n3").add("late")
+    await lose(cluster, "n3")
+    await cart_on(cluster, "n1").delete_object(consistency="all")
+    visits = cluster.counter("n1")
+    for _ in range(ObjectLimits().many_changes // 100 + 1):  # so that n3 catches up by a copy
+        await asyncio.gather(*[visits.increment() for _ in range(100)])
+    await asyncio.sleep(2)
+
+    await cluster.start("n3")
+    await cluster.client().add_node("n3", "n3.invalid:1")
+    await asyncio.sleep(3)
+
+    assert [await cart_on(cluster, node).value(consistency="all") for node in cluster.nodes] == [{"late"}] * 3
+
+
+@on_nodes()
+async def test_export_of_a_lost_node_is_imported_although_one_of_its_objects_was_deleted(cluster):
+    await cart_on(cluster, "n3", "ada").add("tea", consistency="all")
+    cluster.partition(["n3"])
+    await cart_on(cluster, "n3", "bob").add("milk")
+    await cart_on(cluster, "n1", "ada").delete_object()
+    export = await cluster.client().export_crdts(node="n3", consistency="one")
+    await lose(cluster, "n3")
+    await asyncio.sleep(3)
+
+    await cluster.client().import_crdts(export, node="n1")
+
+    assert [await cart_on(cluster, "n2", name).value(consistency="all") for name in ("ada", "bob")] == [set(), {"milk"}]
+
+
+@on_nodes(2)
+async def test_deleted_objects_stay_only_for_the_last_three_lost_nodes(cluster):
+    lost = []
+    for _ in range(4):
+        lost.append(node := await cluster.add_node())
+        await cart_on(cluster, node, node).add("tea", consistency="all")
+        await lose(cluster, node)
+        await cart_on(cluster, "n1", node).delete_object()
+        await asyncio.sleep(2)
+
+    for member in cluster.nodes.values():
+        assert {name for name, _ in member.engine.objects.store.deleted} == {*lost[-3:]}
+
+
+@pytest.mark.parametrize(("given", "expected"), [(("n1", "n2", "n3"), 2), (("n1",), 1)], ids=["all", "removed"])
+@on_nodes()
+async def test_client_leaves_a_removed_node_unless_it_was_given_no_other(cluster, given, expected):
+    await cluster.counter("n2").increment(consistency="all")
+    await asyncio.sleep(2)  # until n1 has recorded that its first copy is complete
+    await lose(cluster, "n1")
+    await cluster.counter("n2").increment(consistency="all")
+    await asyncio.sleep(15)  # until the leader has stopped telling n1 of its removal
+    await cluster.start("n1")
+    await asyncio.sleep(3)
+    db = cluster.client_of(*given)
+    db._exchange.endpoints[:] = ["n1", "n2", "n3"]  # as if it had discovered those that it wasn't given
+    visits = db.crdt("visits", "PNCounter")
+
+    for _ in range(2):  # the first pass connects to the discovered nodes
+        await visits.value()
+        await asyncio.sleep(6)
+
+    assert await visits.value() == expected
+
+
+@on_nodes()
+async def test_node_whose_flushes_take_seconds_can_be_removed_during_updates(cluster, monkeypatch):
+    await cluster.client().transfer_leader("n1")
+    visits = cluster.counter("n1")
+    await visits.increment(consistency="all")
+    slow = cluster.nodes["n3"].engine.objects.log
+    on_persisted = slow.on_persisted
+
+    def report_late(number):
+        asyncio.get_running_loop().call_later(1.5, on_persisted, number)
+
+    async def count_visits():
+        while True:
+            await visits.increment()
+            await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(slow, "on_persisted", report_late)
+    load = asyncio.create_task(count_visits())
+    await asyncio.sleep(2)
+
+    await cluster.client().remove_node("n3", timeout=30)
+    load.cancel()
+
+    assert await cluster.members() == {"n1", "n2"}
