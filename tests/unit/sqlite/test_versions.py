@@ -36,7 +36,7 @@ async def test_node_warns_once_when_its_sqlite_has_changed(shards, tmp_path, mon
 async def test_directory_without_the_stored_version_counts_as_unchanged(has_file, tmp_path, monkeypatch, caplog):
     async with running(directory=tmp_path):
         pass
-    (stored := tmp_path / "n1/machines/sqlite-version").unlink()
+    (stored := tmp_path / "n1/sqlite-version").unlink()
     if has_file:
         shutil.copy(GOLDEN, stored)
     monkeypatch.setattr(sqlite3, "sqlite_version", "3.99.0")
