@@ -1,5 +1,6 @@
 """A library may keep `self.db`: its statements use the connection of the running handler."""
 
+import sqlite3
 from contextlib import suppress
 
 import pytest
@@ -57,3 +58,18 @@ async def test_kept_cursor_is_refused_in_a_handler_with_another_connection():
 
         with pytest.raises(aegis.CommandFailed, match="belongs to another handler"):
             await db.query(query(lambda _: kept[0].execute("select * from t").fetchall()))
+
+
+@in_virtual_time
+async def test_factories_of_a_kept_connection_apply_to_the_running_handler_alone():
+    kept = []
+
+    def read(_):
+        kept[0].row_factory, kept[0].text_factory = sqlite3.Row, bytes
+        return dict(kept[0].execute("select 'ab' as v").fetchone())
+
+    async with running(Recorded) as (_, db):
+        await db.call(command(lambda engine: kept.append(engine.db)))
+
+        assert await db.query(query(read)) == {"v": b"ab"}
+        assert await db.query(query("select 'ab'")) == await db.call(command("select 'ab'")) == [["ab"]]

@@ -15,8 +15,8 @@ log = logging.getLogger("aegis.node")
 _FILE_NAME: Final = "sqlite-version"
 
 _HAS_CHANGED: Final = (
-    "node=%s: SQLite has changed from %s to %s, so the same statement can write different rows. Give all nodes this "
-    "version, and run `aegis snapshot take` before a node joins or a shard moves"
+    "node=%s: SQLite has changed from %s to %s, so the same statement can write different rows. If your engine uses "
+    "SQLite, give all nodes this version, and run `aegis snapshot take` before a node joins or a shard moves"
 )
 
 

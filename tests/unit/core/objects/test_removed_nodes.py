@@ -68,7 +68,7 @@ async def test_deleted_objects_stay_only_for_the_last_three_lost_nodes(cluster):
         assert {name for name, _ in member.engine.objects.store.deleted} == {*lost[-3:]}
 
 
-@pytest.mark.parametrize(("given", "expected"), [(("n1", "n2", "n3"), 2), (("n1",), 1)], ids=["all", "removed"])
+@pytest.mark.parametrize(("given", "expected"), [(("n1", "n2", "n3"), 2), (("n1",), 1), (("n1", "alias"), 1)], ids=str)
 @on_nodes()
 async def test_client_leaves_a_removed_node_unless_it_was_given_no_other(cluster, given, expected):
     await cluster.counter("n2").increment(consistency="all")
@@ -78,11 +78,12 @@ async def test_client_leaves_a_removed_node_unless_it_was_given_no_other(cluster
     await asyncio.sleep(15)  # until the leader has stopped telling n1 of its removal
     await cluster.start("n1")
     await asyncio.sleep(3)
+    cluster._local_ports["alias"] = cluster._local_ports["n1"]
     db = cluster.client_of(*given)
-    db._exchange.endpoints[:] = ["n1", "n2", "n3"]  # as if it had discovered those that it wasn't given
+    db._exchange.endpoints[:] = dict.fromkeys([*given, "n2", "n3"])  # as if it had discovered the others
     visits = db.crdt("visits", "PNCounter")
 
-    for _ in range(2):  # the first pass connects to the discovered nodes
+    for _ in range(4):  # the first passes try the given addresses, and connect to the discovered nodes
         await visits.value()
         await asyncio.sleep(6)
 
