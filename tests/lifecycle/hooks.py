@@ -54,6 +54,15 @@ class Hooks:
     def after_removal(self, node: Node) -> None:
         """Note that a member has left. The operator is about to stop it."""
 
+    async def before_absence(self, node: Node) -> None:
+        """Use a member that is about to be cut off, to be removed, and to return on its directory."""
+
+    async def while_cut_off(self) -> None:
+        """Use that member, which only clients reach."""
+
+    async def while_removed(self) -> None:
+        """Use the cluster without that member."""
+
     def before_backup(self) -> None:
         """Note that a backup is about to begin."""
 

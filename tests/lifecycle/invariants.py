@@ -17,6 +17,7 @@ STEPS_FINISH = Invariant("each step finishes")
 ROLES_KEPT = Invariant("members keep their roles")
 FORMAT_HELD = Invariant("format_highest holds the format back")
 CHANGE_COMMITTED = Invariant("a finished change is committed")
+CATALOG_KEEPS_VOTERS = Invariant("the catalog replaces voters that leave")
 USERS_IN_FORCE = Invariant("users stay in force")
 
 

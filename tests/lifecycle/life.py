@@ -14,6 +14,7 @@ from tests.lifecycle.procedures import PROCEDURES
 
 PROCEDURES_PER_RUN = 8
 PROCEDURES_BEFORE_ENDING = 4
+PROCEDURES_OF_LARGE_CLUSTER = 2
 
 
 async def live(op: Operator) -> None:
@@ -38,7 +39,8 @@ def _draw_procedures(op: Operator) -> Iterator[str]:
     offered = op.plan.procedures.split() or [
         name for name, each in PROCEDURES.items() if each.weight and (name == "join_two" or op.random.random() < 0.7)
     ]
-    for _ in range(PROCEDURES_BEFORE_ENDING if op.plan.ending else PROCEDURES_PER_RUN):
+    count = PROCEDURES_BEFORE_ENDING if op.plan.ending else PROCEDURES_PER_RUN
+    for _ in range(PROCEDURES_OF_LARGE_CLUSTER if op.plan.is_large else count):
         if weights := {name: PROCEDURES[name].weight for name in offered if PROCEDURES[name].applies(op)}:
             yield _draw(op, weights)
     if op.plan.ending:
@@ -81,6 +83,7 @@ def _count_traits(op: Operator) -> None:
     plan = op.plan
     traits = {
         "shards": op.sharding,
+        "nine or more founders": plan.is_large,
         "users": op.has_users,
         f"the engine {plan.state_machine.partition(':')[2]}": plan.state_machine,
         "the disk store": "disk" in plan.stores,

@@ -5,14 +5,15 @@ from typing import Any
 
 from aegis_replication._client.admin import members
 from aegis_replication._client.admin.backup import BackupClient
-from aegis_replication._core.consensus import config, membership
+from aegis_replication._core.consensus import changes, config, internal, membership
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.replication import Replication
 from aegis_replication._core.replica import administration
-from aegis_replication._core.sharding import overview
+from aegis_replication._core.sharding import decisions, overview
 from aegis_replication._core.sharding.catalog_voters import VoterChoice
 from aegis_replication._server import joining, joining_role
 from aegis_replication._server.node import guard, machine_files
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.simulation.mutants.mutant import around, instead
 from tests.lifecycle import invariants
@@ -37,6 +38,24 @@ def _read_zeros_as_kind(marker: Path) -> str:
 
 def _join_as_learner(ask_to_join: Any, node: Any, database: Any, *, is_learner: bool) -> Any:
     return ask_to_join(node, database, is_learner=True)
+
+
+def _refuse_any_excess(check_size: Any, draft: Any) -> None:
+    if len(draft.voters) > changes.VOTERS_MAX:
+        raise InvalidArgument(f"{len(draft.voters)} voters exceed the limit")
+    check_size(draft)
+
+
+def _leave_sole_voter_alone(next_step: Any, catalog: Any, listed: Any, node_reports: Any) -> Any:
+    """Refuse a second voter, because two expose two hosts."""
+    step = next_step(catalog, listed, node_reports)
+    staying = [node for node in listed.voters if catalog.nodes[node].wanted != "leaving"]
+    return None if len(staying) == 1 and isinstance(step, changes.Promote) else step
+
+
+def _sharded(founders: int) -> dict[str, Any]:
+    flags = {"shards": 2, "strategy": "hash", "replication.replication_factor": 3}
+    return {"birth": "found_with_shards", "founders": founders, "shard_flags": flags}
 
 
 SECOND_LEADER = f"{invariants.ONE_LEADER}|{invariants.EQUAL_ENTRIES}|{LINEARIZABLE}"
@@ -141,6 +160,23 @@ CONTROLS = {
     ),
     "joiner_stays_a_learner": Control(
         [around(joining, "_ask_to_join", _join_as_learner)], invariants.ROLES_KEPT, "keys", "join_two"
+    ),
+    "large_catalog_refuses_every_change": Control(
+        [
+            around(changes._ConfigurationDraft, "check_size", _refuse_any_excess),
+            instead(internal, "CHANGE_REFUSALS", (ChangePending, ChangeRefused)),
+        ],
+        f"{NO_NODE_FAILS}.*exceed the limit",
+        "keys",
+        "lose_node",
+        **_sharded(27),
+    ),
+    "catalog_keeps_a_sole_voter": Control(
+        [around(decisions, "next_replacement_step", _leave_sole_voter_alone)],
+        invariants.CATALOG_KEEPS_VOTERS,
+        "keys",
+        "decommission_voters",
+        **_sharded(5),
     ),
     "format_highest_is_ignored": Control(
         [off(config, "_checked_format", FORMAT_HIGHEST)],

@@ -7,6 +7,7 @@ from aegis_replication._client.admin.object_backup import ObjectBackup
 from aegis_replication._client.objects.handle import ObjectHandle
 from aegis_replication._client.objects.node_choice import NodeChoice
 from aegis_replication._core.objects.service.clients import Clients
+from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.stored import Stored
 from aegis_replication._server.node.probes import Readiness
@@ -24,6 +25,10 @@ def _apply_twice(update: Any, clients: Clients, *arguments: Any) -> Any:
 
 def _skip_removal(merge: Any, stored: Stored, delta: Any, *rest: Any, **options: Any) -> Any:
     return merge(stored, delta, *rest, **options) if delta.store else iter(())
+
+
+def _keep_only_totals(abandoned_actors: Any, collector: Collector, round: Any, stored: Stored) -> set[str]:
+    return abandoned_actors(collector, round, stored) if stored.replica.NAME in ("GCounter", "PNCounter") else set()
 
 
 async def _lag_by_one(changes: Any, handle: ObjectHandle, **options: Any) -> Any:
@@ -61,6 +66,14 @@ CONTROLS = {
     ),
     "abandoned_total_collected": _with_slow_copies(
         mutants("abandoned_total_collected"), objects.EXACT, "wait remove_failed wait wait bring_back " * 5, founders=3
+    ),
+    "abandoned_tombstone_collected": Control(
+        [around(Collector, "_abandoned_actors", _keep_only_totals)],
+        f"{objects.EXACT}|{objects.CONVERGE}",
+        "objects",
+        "remove_and_bring_back " * 2,
+        founders=3,
+        has_late_updates=True,
     ),
     "client_of_objects_discovers_nothing": Control(
         [off(NodeChoice, "refresh")], DISCOVERS, "objects", "wait " * 3, founders=2

@@ -3,8 +3,8 @@
 import asyncio
 
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import UnknownMember
-from tests.lifecycle.invariants import CHANGE_COMMITTED
+from aegis_replication.errors import Unavailable, UnknownMember
+from tests.lifecycle.invariants import CATALOG_KEEPS_VOTERS, CHANGE_COMMITTED
 from tests.lifecycle.nodes import Node
 from tests.lifecycle.operator import Operator
 from tests.lifecycle.procedures import members
@@ -87,6 +87,30 @@ async def decommission_several(op: Operator) -> None:
         await members.add(op, op.spare_node())
     waits = op.random.random() < 0.5
     await asyncio.gather(*[_decommission(op, node, waits=waits) for node in leaving])
+    await op.wait_for_members()
+
+
+@procedure(lambda op: op.sharding, weight=0)
+async def decommission_voters(op: Operator) -> None:
+    """Add nodes until three or more are learners of the catalog, and decommission all its voters at once."""
+    staying = op.random.choice([3, 3, 4, 5])
+    await op.wait_for_progress()
+    while (lacking := staying - len(op.members) + len(op.voters)) > 0:
+        op.begin(f"Add {lacking} of the nodes that will stay")
+        for _ in range(lacking):
+            op.start_joining(node := op.spare_node(), is_learner=len(op.voters) >= 3)
+            op.members.append(node)
+        await op.wait_for_progress()
+    leaving, waits = op.voters[:], op.random.random() < 0.5
+    op.begin(f"Decommission all voters: {', '.join(node.name for node in leaving)}", leaving[0])
+    op.learners.clear()
+    await asyncio.gather(*[_decommission(op, node, waits=waits) for node in leaving])
+
+    def check() -> None:
+        if len(voters := op.leader.home.configuration.voters) < min(len(leaving), 3):
+            raise Unavailable(f"of {len(op.members)} members, only {voters} vote")
+
+    await op.insist(CATALOG_KEEPS_VOTERS, check)
     await op.wait_for_members()
 
 
