@@ -14,7 +14,7 @@ from threading import get_ident
 from typing import Any, Final
 
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, StorageError
-from aegis_replication.sqlite._connection import GuardedConnection, raise_refusal, running
+from aegis_replication.sqlite._connection import GuardedConnection, is_in_transaction, raise_refusal, running
 from aegis_replication.storage_engine import Command, DryRunFirst, Splittable, TransactionalEngine
 
 _FILE: Final = "engine.db"
@@ -135,7 +135,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
                 raise
             raise StorageError(f"{error}: raise `ulimit -n`, since each shard needs about 7 open files") from error
         finally:
-            if db and db.in_transaction:  # a fault has left it in its snapshot
+            if db and is_in_transaction(db):  # a fault has left it in its snapshot
                 db.disconnect()
             elif db:
                 self.__idle.append(db)
@@ -268,7 +268,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         try:
             yield
         finally:
-            if self.__writer.in_transaction:  # a conflict or a disk error may have ended it
+            if is_in_transaction(self.__writer):  # a conflict or a disk error may have ended it
                 self.__writer.own("rollback")
 
     @contextmanager

@@ -31,6 +31,7 @@ async def test_kept_connection_reads_and_writes_the_shard_of_the_running_handler
 
     def write(engine):
         db, shard = kept[0], engine.replica.shard
+        assert db.in_transaction
         db.execute("insert into t values (?)", [shard])
         with suppress(ZeroDivisionError), db:
             db.executemany("insert into t values (?)", [[-1], [-2]])
