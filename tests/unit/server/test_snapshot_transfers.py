@@ -387,3 +387,17 @@ def test_own_machine_is_sent_from_a_file_only_if_its_freeze_requires_that(tmp_pa
             assert any(size > 10_000 for node, size in saved if node == cluster.leader) == writes_file
 
     run(main())
+
+
+def test_leader_forgets_the_transfer_to_a_removed_follower(tmp_path):
+    async def main():
+        async with lagging(tmp_path) as (cluster, leader, follower):
+            await cluster.start(follower)
+            await assert_catches_up(cluster, leader, follower)
+            assert follower in leader.replica().sending.receivers
+
+            await cluster.client().remove_node(follower)
+
+            await until(lambda: not leader.replica().sending.receivers)
+
+    run(main())

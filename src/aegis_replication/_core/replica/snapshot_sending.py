@@ -5,6 +5,7 @@ relies only on these offsets. After a reconnection or a leader change, the reply
 resume.
 """
 
+from collections.abc import Set
 from typing import Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
@@ -197,6 +198,11 @@ class SnapshotSending:
                 del self.receivers[target]
             self.ended.add(target)
             self._pace.withdraw((self._group, target))
+
+    def forget_former_members(self, members: Set[NodeId]) -> None:
+        """Forget the completed transfers to nodes that aren't `members` any more."""
+        for former in self.receivers.keys() - members - self.transfers.keys():
+            del self.receivers[former]
 
     def stop(self) -> None:
         """End all transfers, because this replica has stepped down."""
