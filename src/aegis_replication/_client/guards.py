@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in, seconds_of, seconds_until
-from aegis_replication.errors import InvalidArgument, LeaseLost, Unavailable
+from aegis_replication.errors import InvalidArgument, LeaseLost, Refused, Unavailable
 from aegis_replication.state_machine.commands import Condition, Put, Store
 from aegis_replication.state_machine.limits import LEASE_ID_HIGHEST, TTL_MS_MAX
 
@@ -22,6 +22,9 @@ class Attachable(Protocol):
 
     async def _grant_for_key(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`, unless it is there. Raises LeaseLost."""
+
+    def _cluster_mismatch(self) -> str:
+        """Return why the client refuses the nodes, if only those of another cluster respond; otherwise ""."""
 
 
 class Fence(Protocol):
@@ -95,6 +98,8 @@ class Guards:
                 for lease, key in self._leased:
                     await lease._grant_for_key(key)
         except TimeoutError:
+            if why := lease._cluster_mismatch():  # the grant would have reported this at its own timeout
+                raise Refused(f"the lease of a write was not granted: {why}") from None
             raise Unavailable("the lease of a write was not granted in time; nothing was written: try again") from None
         return None if deadline is None else seconds_until(deadline)
 

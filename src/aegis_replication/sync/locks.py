@@ -50,6 +50,10 @@ class Lease(Twin[lease.Lease]):
         """Grant the lease in the shard of `key`. A write calls this on the event loop."""
         await self._inner._grant_for_key(key)
 
+    def _cluster_mismatch(self) -> str:
+        """Return why the client refuses the nodes, or "". A write calls this on the event loop."""
+        return self._inner._cluster_mismatch()
+
 
 class Held:
     """An acquired lock, semaphore slot or leadership, with its fencing `token`, its `lease` and the event `lost`."""
