@@ -36,6 +36,7 @@ LOWERED_LIMITS = {
     "_core.consensus.changes.REMOVED_MAX": 4,
     "_core.consensus.freshness._PROOFS_MAX": 4,
     "_core.objects.service.service.ObjectLimits": partial(ObjectLimits, history_bytes=256, snapshot_log_bytes=1024),
+    "_core.services.keys.outages._OUTAGES_MAX": 2,
     "_core.sharding.merge_machine._TAKEOVERS_KEPT": 2,
     "_server.node.overdue_work.RECORDS_MIN": 20,
     "_server.node.overdue_work._RECORDS_PER_FILE": 12,
