@@ -98,7 +98,8 @@ class Guards:
                 for lease, key in self._leased:
                     await lease._grant_for_key(key)
         except TimeoutError:
-            if why := lease._cluster_mismatch():  # the grant would have reported this at its own timeout
+            # The grant would have reported this at its own timeout.
+            if why := max(lease._cluster_mismatch() for lease, _ in self._leased):
                 raise Refused(f"the lease of a write was not granted: {why}") from None
             raise Unavailable("the lease of a write was not granted in time; nothing was written: try again") from None
         return None if deadline is None else seconds_until(deadline)
