@@ -1,0 +1,79 @@
+"""The steps of a recording: how they are collected, and how a replay reads them."""
+
+from collections.abc import Iterator, Sequence
+from itertools import repeat
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.recording_limit import require_recordable
+from aegis_replication.sqlite._statements import parse
+
+ENTER, LEAVE, UNDO = range(3)
+"""The steps of `with self.db:`. Any other is [text, or number of an earlier one, values, error code if it fails]."""
+
+_ARRAY_HEADER_BYTES_MAX: Final = 5
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Tape:
+    """The steps of each handler that has run for one command, part of a transaction, or pruning."""
+
+    __slots__ = "_texts", "handlers", "size_bytes"
+
+    def __init__(self) -> None:
+        self.handlers: list[list[Any]] = []
+        self._texts: dict[str, int] = {}
+        self.size_bytes = 0
+
+    def add_statement(self, sql: str, rows: Sequence[Any], code: int = 0) -> None:
+        """Add a step for each row of values. Only a lone row can have an error `code`. Raises RecordingTooLarge.
+
+        The first is encoded at once, because the handler may reuse its parameters. Further rows must be immutable.
+        """
+        number = self._texts.setdefault(sql, count := len(self._texts))
+        text = sql if number == count else number
+        first = _encode((text, rows[0], code) if code else (text, rows[0]))
+        self.handlers[-1].append(msgspec.Raw(first))
+        self.size_bytes += len(first)
+        if len(rows) > 1:
+            self.handlers[-1] += (further := [*zip(repeat(number), rows[1:])])
+            self.size_bytes += len(_encode(further)) - _ARRAY_HEADER_BYTES_MAX
+        require_recordable(self.size_bytes)
+
+    def end_block(self, step: int) -> None:
+        """Add the end of a block, or drop an empty block, as around a call of a query's handler."""
+        steps = self.handlers[-1]
+        if steps[-1] is ENTER:
+            steps.pop()
+        else:
+            steps.append(step)
+
+    def encode(self) -> bytes:
+        """Return the steps as the log holds them."""
+        return _encode(self.handlers)
+
+
+def read_steps(recorded: list[Any], texts: list[str]) -> Iterator[int | tuple[str, list[Any], int]]:
+    """Yield a handler's steps, with each statement as its text, its rows of values, and its error code.
+
+    Successful repetitions of a statement become one step, if `executemany` can run them. `texts` gets each new text.
+    """
+    position = 0
+    while position < len(recorded):
+        step, position = recorded[position], position + 1
+        if type(step) is int:
+            yield step
+            continue
+        number, rows, code = step[0], [step[1]], step[2] if len(step) > 2 else 0
+        if type(number) is str:
+            texts.append(number)
+            number = len(texts) - 1
+        if not code and position < len(recorded) and parse(texts[number]).only_changes_rows:
+            for later in map(recorded.__getitem__, range(position, len(recorded))):
+                if type(later) is int or later[0] != number or len(later) > 2:
+                    break
+                rows.append(later[1])
+            position += len(rows) - 1
+        yield texts[number], rows, code
