@@ -166,8 +166,8 @@ class PostgresStore(Store):
 
 
 @asynccontextmanager
-async def postgres_connections(address: str, callers: int) -> AsyncIterator[list[Any]]:
-    """Make the replica synchronous, and open a connection for each caller."""
+async def postgres_connections(address: str, callers: int, standbys: int = 1) -> AsyncIterator[list[Any]]:
+    """Make each commit wait for any one of the `standbys`, and open a connection for each caller."""
     from asyncpg import connect
 
     # Each statement is planned once, and uses the index although the table has no statistics yet.
@@ -180,10 +180,11 @@ async def postgres_connections(address: str, callers: int) -> AsyncIterator[list
             )
             stack.callback(connections[-1].terminate)
         first = connections[0]
-        await first.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+        await first.execute("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
         await first.execute("SELECT pg_reload_conf()")
         async with asyncio.timeout(START_SECONDS_MAX):
-            while await first.fetchval("SELECT sync_state FROM pg_stat_replication") != "sync":  # noqa: ASYNC110
+            ready = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+            while await first.fetchval(ready) < standbys:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         yield connections
 
