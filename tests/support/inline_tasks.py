@@ -6,7 +6,7 @@ from typing import Any
 
 from aegis_replication._core.replica.effects import MachineTask
 from aegis_replication._core.replica.events import MachineTaskDone
-from aegis_replication._server.runtime.machine_threads import MachineThreads
+from aegis_replication._server.runtime.machine_threads import DEFER_SECONDS, DEFER_SECONDS_MAX, MachineThreads
 
 
 class InlineTasks(MachineThreads):
@@ -40,6 +40,31 @@ class InlineTasks(MachineThreads):
             machine = self._machines.pop(each)
             machine.is_stopping = True
             machine.close()
+
+
+class DeferringTasks(InlineTasks):
+    """Also puts off a follower's batch for as long as a real node may. A query or a later task ends that."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._waiting: dict[int, MachineTask] = {}  # by group
+
+    def begin(self, task: MachineTask) -> None:
+        if earlier := self._waiting.pop(task.group, None):
+            super().begin(earlier)
+        if task.is_deferrable and task.may_wait():
+            self._waiting[task.group] = task
+            self._loop.call_later(DEFER_SECONDS, self._review, task, self._loop.time() + DEFER_SECONDS_MAX)
+        else:
+            super().begin(task)
+
+    def _review(self, task: MachineTask, until: float) -> None:
+        if self._waiting.get(task.group) is not task:
+            return
+        if self._loop.time() < until and task.may_wait():
+            self._loop.call_later(DEFER_SECONDS, self._review, task, until)
+        else:
+            super().begin(self._waiting.pop(task.group))
 
 
 def _outcome_of(call: Callable[..., Any], *arguments: Any) -> tuple[Any, Exception | None]:
