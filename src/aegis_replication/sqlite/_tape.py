@@ -60,8 +60,8 @@ def read_steps(recorded: list[Any], texts: list[str]) -> Iterator[int | tuple[st
 
     Successful repetitions of a statement become one step, if `executemany` can run them. `texts` gets each new text.
     """
-    position = 0
-    while position < len(recorded):
+    position, end = 0, len(recorded)
+    while position < end:
         step, position = recorded[position], position + 1
         if type(step) is int:
             yield step
@@ -70,10 +70,8 @@ def read_steps(recorded: list[Any], texts: list[str]) -> Iterator[int | tuple[st
         if type(number) is str:
             texts.append(number)
             number = len(texts) - 1
-        if not code and position < len(recorded) and parse(texts[number]).only_changes_rows:
-            for later in map(recorded.__getitem__, range(position, len(recorded))):
-                if type(later) is int or later[0] != number or len(later) > 2:
-                    break
-                rows.append(later[1])
-            position += len(rows) - 1
+        if not code and position < end and parse(texts[number]).only_changes_rows:
+            while position < end and type(step := recorded[position]) is list and step[0] == number and len(step) == 2:
+                rows.append(step[1])
+                position += 1
         yield texts[number], rows, code

@@ -1,6 +1,6 @@
 """Lets a follower put off the replay of recordings while writes continue, so that one commit serves more entries.
 
-The host defers a follower's batch for a moment, and prolongs that while `Deferral.may_wait` agrees. A replay runs no
+The host defers a follower's batch for a moment, and prolongs that while `Deferral.try_prolong` agrees. A replay runs no
 handler, so a program could notice that only by reading. Reads therefore wait for the entries that were put off.
 """
 
@@ -23,7 +23,7 @@ class Deferral:
         self.last_index: LogIndex = 0  # of the entries that were put off, while reads must wait for them; otherwise 0
         self._held_until_ms = inf
 
-    def may_wait(self) -> bool:
+    def try_prolong(self) -> bool:
         """Return whether the deferred batch may start later still. If so, later reads wait for it."""
         if self._is_state_needed() or not self._replica.commands.is_following_writes():
             return False
