@@ -124,8 +124,9 @@ async def compare(options: argparse.Namespace) -> dict[str, System]:
             await system.bank.fill()
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
+            order = [*systems.values()][:: -1 if number % 2 else 1]  # the first may meet the previous load's backlog
             for name in options.loads:
-                for callers, system in product([1] if name == "bulk" else options.callers, systems.values()):
+                for callers, system in product([1] if name == "bulk" else options.callers, order):
                     await system.sample(name, callers, options.seconds)
         for name, system in systems.items():
             await system.check(name)
