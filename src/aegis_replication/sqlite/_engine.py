@@ -13,6 +13,7 @@ from pathlib import Path
 from threading import get_ident
 from typing import Any, Final
 
+from aegis_replication._base.timed_thread import record_progress
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, StorageError
 from aegis_replication.sqlite._connection import GuardedConnection, is_in_transaction, raise_refusal, running
 from aegis_replication.storage_engine import Command, DryRunFirst, Splittable, TransactionalEngine
@@ -52,6 +53,7 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
 
     readers = 2
     _aegis_copies_in_turn = True  # in a backup, the copies of all shards would take every core from the commands
+    _aegis_record_progress = staticmethod(record_progress)  # for SQLAlchemyEngine, whose handlers wait for each other
 
     @property
     def db(self) -> sqlite3.Connection:
@@ -95,9 +97,15 @@ class SQLiteEngine(TransactionalEngine, DryRunFirst):
         methods = {name: getattr(self, name) for name in wrapped}
         vars(self).update({name: partial(self.__call, method, name == "prune") for name, method in methods.items()})
         return {
-            kind: partial(self.__write if issubclass(kind, Command) else self.__read, methods[name])
+            kind: partial(
+                self.__write if issubclass(kind, Command) else self.__read, self._aegis_outermost(methods[name])
+            )
             for kind, name in names.items()
         }
+
+    def _aegis_outermost(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return what serves a request within its savepoint. SQLAlchemyEngine adds its checks here."""
+        return handler
 
     def _aegis_ends_batch(self) -> bool:
         """Return whether the batch must end, because it has changed the schema.

@@ -2,7 +2,7 @@
 
 from tests.support.projects import Project
 
-FRAMEWORKS = {"asgiref", "django", "flask", "flask_limiter", "limits", "slowapi", "starlette"}
+FRAMEWORKS = {"asgiref", "django", "flask", "flask_limiter", "limits", "slowapi", "sqlalchemy", "starlette"}
 
 
 def test_the_package_imports_no_framework(project: Project) -> None:

@@ -1,0 +1,232 @@
+"""A storage engine whose handlers use SQLAlchemy or SQLModel, and whose tables Alembic changes. It is experimental."""
+
+import sqlite3
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from aegis_replication.errors import CommandFailed
+from aegis_replication.sqlite import RecordedSQLiteEngine
+from aegis_replication.state_machine.commands import encode_query
+
+try:
+    from alembic.config import Config
+    from alembic.operations import Operations
+    from alembic.runtime.environment import EnvironmentContext
+    from alembic.runtime.migration import MigrationContext
+    from alembic.script import Script, ScriptDirectory
+    from alembic.script.revision import RevisionError
+    from alembic.util import CommandError
+    from sqlalchemy import Connection, Engine, ExceptionContext, NullPool, create_engine, event, exc
+    from sqlalchemy.dialects import registry
+    from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
+    from sqlalchemy.orm import Session
+    from sqlalchemy.schema import DropTable
+except ImportError as missing:
+    raise ImportError(f"SQLAlchemyEngine needs an extra: install 'aegis-replication[sqlalchemy]' ({missing})") from None
+
+__all__ = ["SQLAlchemyEngine"]
+
+_ANY_TABLE: Final = "select 1 from sqlite_schema where name not glob 'aegis_*' and name not glob 'sqlite_*' limit 1"
+_NO_TABLES: Final = "this shard has no tables yet: send the command that runs your revisions, with call_all"
+_PLAIN_VALUES: Final = "nothing was changed: return plain values, such as tuple(row), or the fields of a model"
+_ONE_TRANSACTION: Final = "a revision is one transaction: omit commit(), rollback() and autocommit_block()"
+_TO_REBUILD: Final = (
+    "To rebuild a table to which others refer, drop their foreign keys in batch operations first, and add them again "
+    "afterwards: see 'Rebuild a parent table' in the guide to SQLAlchemy"
+)
+
+
+class _Block(threading.local):
+    """The `with self.session()` block that is open in this thread, if any."""
+
+    db: Any = None  # the handler's connection
+    resources: ExitStack | None = None
+    is_connected = False
+
+
+_block: Final = _Block()
+
+
+class SQLAlchemyEngine(RecordedSQLiteEngine):
+    """A `RecordedSQLiteEngine` whose handlers use SQLAlchemy. This base is experimental.
+
+    A handler writes `with self.session() as session:`, and returns plain values. Leave `schema` empty, and make the
+    tables in a command that calls `run_alembic`. Set `session_class` to use SQLModel's sessions, or a `sessionmaker`.
+    """
+
+    session_class: Callable[..., Session] = Session
+    """The class of the sessions, such as SQLModel's, or a `sessionmaker`."""
+
+    @property
+    def db(self) -> sqlite3.Connection:
+        """The connection of the running handler, except in a session's block, whose objects would miss its changes."""
+        if _block.resources is not None:
+            raise RuntimeError("a session is open: use only that, or end its block before you call another handler")
+        return super().db
+
+    @contextmanager
+    def session(self) -> Iterator[Session]:
+        """Yield a new session, and commit it at the end of the block, after which its objects keep their loaded fields.
+
+        Its transactions are savepoints, so if the handler raises, even what it has committed is undone.
+        """
+        _block.db = self.db
+        with ExitStack() as resources:
+            _block.resources = resources
+            resources.callback(vars(_block).clear)
+            connection = resources.enter_context(_engine().connect())
+            session = self.session_class(
+                bind=connection, join_transaction_mode="control_fully", close_resets_only=False
+            )
+            yield resources.enter_context(session)
+            session.expire_on_commit = False
+            session.commit()
+            connection.commit()
+
+    def run_alembic(self, directory: str | Path, revision: str = "head", **options: Any) -> list[str]:
+        """Apply the missing revisions up to `revision` to this shard, all or none, and return its heads.
+
+        `directory` holds Alembic's `versions`. Its `env.py` isn't run, so pass any `options` of `context.configure`
+        here. Raises CommandFailed of the kind "NoRevision" or "RevisionFailed".
+        """
+        with _alembic_turns.take(self._aegis_record_progress), self.session() as session:
+            try:
+                scripts, connection = ScriptDirectory(str(directory)), session.connection()
+                with EnvironmentContext(Config(), scripts) as environment:
+                    environment.configure(connection=connection, **options)
+                    return _upgrade(environment.get_context(), connection, scripts, revision)
+            except (CommandError, RevisionError) as error:
+                raise CommandFailed("NoRevision", f"{error} (does every node have the same revisions?)") from None
+
+    def _aegis_outermost(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return a request's handler with the checks of `_serve`."""
+        return partial(self._serve, handler)
+
+    def _serve(self, handler: Callable[[Any], Any], request: object) -> Any:
+        """Return the result of a request's handler. The usual mistakes raise here, while that still undoes it."""
+        try:
+            result = handler(request)
+            result = [*result] if isinstance(result, Iterator) else result
+        except (exc.OperationalError, sqlite3.OperationalError) as error:
+            if super().db.execute(_ANY_TABLE).fetchone():
+                raise
+            raise CommandFailed("NoTables", f"{getattr(error, 'orig', error)}; {_NO_TABLES}") from error
+        finally:
+            if (resources := _block.resources) is not None:  # closing it later would roll back another request
+                resources.close()
+                raise RuntimeError("the handler has left a session open: write `with self.session() as session:`")
+        try:
+            encode_query(result)
+        except Exception as error:
+            raise CommandFailed("UnreadableResult", f"{type(error).__name__}: {error}; {_PLAIN_VALUES}") from error
+        return result
+
+
+# --- Alembic ---
+
+
+class _Turns:
+    """Lets one thread at a time use Alembic, whose `op` is a global. Otherwise, shards would change each other."""
+
+    def __init__(self) -> None:
+        self._has_ended = threading.Condition()
+        self._is_taken = False
+
+    @contextmanager
+    def take(self, record_progress: Callable[[], None]) -> Iterator[None]:
+        """Wait for a turn. The node takes a waiting handler for stuck only if the one that has the turn is."""
+        with self._has_ended:
+            while self._is_taken:
+                self._has_ended.wait()
+                record_progress()
+            self._is_taken = True
+        try:
+            yield
+        finally:
+            with self._has_ended:
+                self._is_taken = False
+                self._has_ended.notify_all()
+
+
+_alembic_turns: Final = _Turns()
+
+
+def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptDirectory, revision: str) -> list[str]:
+    """Apply and stamp each missing revision, and return the heads."""
+    missing = [*scripts.iterate_revisions(revision, context.get_current_heads(), implicit_base=True)]
+    with Operations.context(context):
+        for script in reversed(missing):
+            context.autocommit_block = partial(_refuse, script, _ONE_TRANSACTION)  # type: ignore[method-assign]
+            transaction = connection.get_transaction()
+            try:
+                script.module.upgrade()
+            except exc.DBAPIError as error:
+                _refuse(script, str(error.orig))
+            if not (transaction and transaction.is_active):
+                _refuse(script, _ONE_TRANSACTION)
+            context.stamp(scripts, script.revision)
+    return [*context.get_current_heads()]
+
+
+def _refuse(script: Script, reason: str) -> NoReturn:
+    """Refuse the command that runs a revision."""
+    raise CommandFailed("RevisionFailed", f"revision {script.revision}: {reason}")
+
+
+# --- SQLAlchemy's engine ---
+
+
+class _Dialect(SQLiteDialect_pysqlite):
+    """SQLite on a handler's connection, where a transaction is a savepoint."""
+
+    supports_statement_cache = True
+
+    def on_connect(self) -> Any:
+        """Do nothing, because only `configure` may create functions, such as that for `regexp_match`."""
+
+    def get_isolation_level(self, dbapi_connection: Any) -> Any:
+        """Return the only level, without a pragma."""
+        return "SERIALIZABLE"
+
+    def do_rollback(self, dbapi_connection: Any) -> None:
+        """Do nothing, because SQLAlchemy also calls this outside its transactions. An event undoes those."""
+
+
+class _Violation(exc.IntegrityError, sqlite3.IntegrityError):
+    """What a handler catches as SQLAlchemy's error, and what the base turns into CommandFailed as sqlite3's."""
+
+    def __str__(self) -> str:
+        return str(self.orig)
+
+
+def _translate_error(context: ExceptionContext) -> _Violation | None:
+    """Add advice to the refusal to drop a table, and return the replacement for a violated constraint."""
+    error = context.original_exception
+    statement = getattr(getattr(context.execution_context, "compiled", None), "statement", None)
+    if isinstance(statement, DropTable) and isinstance(error, sqlite3.IntegrityError | sqlite3.ProgrammingError):
+        error.args = (f"{error}. {_TO_REBUILD}",)  # in place, since the base may raise this same error again
+    return _Violation(context.statement, None, error) if isinstance(error, sqlite3.IntegrityError) else None
+
+
+def _connect() -> Any:
+    """Return the handler's connection, but only once, because a second one's rollback would undo the first's writes."""
+    if _block.is_connected or _block.resources is None:
+        raise RuntimeError("a handler has only one connection: use its session, or session.connection()")
+    _block.is_connected = True
+    return _block.db
+
+
+@cache
+def _engine() -> Engine:
+    """Return the engine of all shards, which share its compiled statements."""
+    registry.register("sqlite.aegis", __name__, "_Dialect")
+    engine = create_engine("sqlite+aegis://", creator=_connect, poolclass=NullPool, hide_parameters=True)
+    event.listen(engine, "begin", lambda _: _block.db.execute("savepoint orm"))
+    event.listen(engine, "commit", lambda _: _block.db.execute("release orm"))
+    event.listen(engine, "rollback", lambda _: _block.db.executescript("rollback to orm; release orm"))
+    event.listen(engine, "handle_error", _translate_error)
+    return engine
