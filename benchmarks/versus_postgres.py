@@ -36,6 +36,7 @@ import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.cli.loops import run
 
+PLAIN, ORM = "helpers.bank:BankEngine", "helpers.orm_bank:OrmBankEngine"
 HERE = Path(__file__).resolve().parent
 LOADS = "upsert", "transfer", "transfer_in_python", "read", "bulk"
 BULK_ROWS = 10_000  # of 100 bytes, in each call of one caller
@@ -82,13 +83,13 @@ class System:
             sys.exit(f"{name} has the totals {found} instead of {expected}")
 
 
-async def start_aegis(stack: AsyncExitStack, shards: int, source: Path | None) -> System:
+async def start_aegis(stack: AsyncExitStack, shards: int, source: Path | None, engine: str = PLAIN) -> System:
     """Start three nodes, which run this checkout unless there is another `source`."""
     path = os.pathsep.join(map(str, filter(None, (source, HERE))))
     nodes = LocalProcesses(
         Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="aegis-bank-"))),
         sharding=local_sharding(shards or None, 3),
-        options=("--state-machine", "helpers.bank:BankEngine"),
+        options=("--state-machine", engine),
         environment={"PYTHONPATH": path},
     )
     stack.enter_context(nodes).start_and_wait()
@@ -118,6 +119,8 @@ async def compare(options: argparse.Namespace) -> dict[str, System]:
             name_of(shards, checkout): await start_aegis(stack, shards, source)
             for shards, (checkout, source) in product(options.shards, [("", None), *options.baseline])
         }
+        for shards in options.shards if options.orm else ():
+            systems[f"{name_of(shards)}, ORM"] = await start_aegis(stack, shards, None, ORM)
         if options.postgres:
             systems["PostgreSQL"] = await start_postgres(stack, max(options.callers))
         for system in systems.values():
@@ -148,6 +151,7 @@ def main() -> None:
     parser.add_argument("--callers", type=int, nargs="+", default=[1, 64])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS)
     parser.add_argument("--baseline", type=parse_checkout, nargs="+", default=[], metavar="CHECKOUT")
+    parser.add_argument("--orm", action="store_true", help="add clusters whose upsert and read use SQLAlchemy")
     parser.add_argument("--postgres", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0)

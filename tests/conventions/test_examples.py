@@ -33,6 +33,7 @@ LAST = {
     "sharded_sql_engine.py": "sum of all shards: 21",
     "change_feed.py": "after the split: ('py', None)",
     "sql_engine.py": "accounts: [('ada', 70), ('bob', 30)]",
+    "shop/shop.py": "ada has ordered: ['cake', 'tea']",
     "two_phase_commit.py": "committed",
     "watch_the_cluster.py": "still degraded",
 }
