@@ -30,13 +30,15 @@ except ImportError as missing:
 
 __all__ = ["SQLAlchemyEngine"]
 
+# `binds` overrides that of a sessionmaker, which would send a model's writes to another database.
+_SESSION_OPTIONS: Final = {"binds": {}, "join_transaction_mode": "control_fully", "close_resets_only": False}
 _ANY_TABLE: Final = "select 1 from sqlite_schema where name not glob 'aegis_*' and name not glob 'sqlite_*' limit 1"
 _NO_TABLES: Final = "this shard has no tables yet: send the command that runs your revisions, with call_all"
 _PLAIN_VALUES: Final = "nothing was changed: return plain values, such as tuple(row), or the fields of a model"
 _ONE_TRANSACTION: Final = "a revision is one transaction: omit commit(), rollback() and autocommit_block()"
 _TO_REBUILD: Final = (
-    "To rebuild a table to which others refer, drop their foreign keys in batch operations first, and add them again "
-    "afterwards: see 'Rebuild a parent table' in the guide to SQLAlchemy"
+    ". To rebuild a table to which others refer, drop their foreign keys in batch operations first, and add them "
+    "again afterwards: see 'Rebuild a parent table' in the guide to SQLAlchemy"
 )
 
 
@@ -70,18 +72,17 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
 
     @contextmanager
     def session(self) -> Iterator[Session]:
-        """Yield a new session, and commit it at the end of the block, after which its objects keep their loaded fields.
+        """Yield a new session, and commit it at the end of the block.
 
-        Its transactions are savepoints, so if the handler raises, even what it has committed is undone.
+        That commit leaves the objects readable, whereas your own `commit()` expires them as usual. Transactions are
+        savepoints, so if the handler raises, even what it has committed is undone.
         """
         _block.db = self.db
         with ExitStack() as resources:
             _block.resources = resources
             resources.callback(vars(_block).clear)
             connection = resources.enter_context(_engine().connect())
-            session = self.session_class(
-                bind=connection, join_transaction_mode="control_fully", close_resets_only=False
-            )
+            session = self.session_class(bind=connection, **_SESSION_OPTIONS)
             yield resources.enter_context(session)
             session.expire_on_commit = False
             session.commit()
@@ -157,6 +158,8 @@ _alembic_turns: Final = _Turns()
 
 def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptDirectory, revision: str) -> list[str]:
     """Apply and stamp each missing revision, and return the heads."""
+    if not scripts.get_heads():
+        raise CommandError(f"{scripts.dir} has no revisions in a folder `versions`")
     missing = [*scripts.iterate_revisions(revision, context.get_current_heads(), implicit_base=True)]
     with Operations.context(context):
         for script in reversed(missing):
@@ -164,8 +167,10 @@ def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptD
             transaction = connection.get_transaction()
             try:
                 script.module.upgrade()
-            except exc.DBAPIError as error:
-                _refuse(script, str(error.orig))
+            except CommandFailed:
+                raise
+            except Exception as error:
+                _refuse(script, f"{type(cause := getattr(error, 'orig', error)).__name__}: {cause}")
             if not (transaction and transaction.is_active):
                 _refuse(script, _ONE_TRANSACTION)
             context.stamp(scripts, script.revision)
@@ -192,6 +197,11 @@ class _Dialect(SQLiteDialect_pysqlite):
         """Return the only level, without a pragma."""
         return "SERIALIZABLE"
 
+    def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
+        """Return the names of the tables, without those of the node."""
+        names = super().get_table_names(*arguments, **options)  # type: ignore[no-untyped-call]
+        return [name for name in names if not name.startswith("aegis_")]
+
     def do_rollback(self, dbapi_connection: Any) -> None:
         """Do nothing, because SQLAlchemy also calls this outside its transactions. An event undoes those."""
 
@@ -208,7 +218,8 @@ def _translate_error(context: ExceptionContext) -> _Violation | None:
     error = context.original_exception
     statement = getattr(getattr(context.execution_context, "compiled", None), "statement", None)
     if isinstance(statement, DropTable) and isinstance(error, sqlite3.IntegrityError | sqlite3.ProgrammingError):
-        error.args = (f"{error}. {_TO_REBUILD}",)  # in place, since the base may raise this same error again
+        # In place, and only once, because the base raises this same error again for each later statement.
+        error.args = (str(error).removesuffix(_TO_REBUILD) + _TO_REBUILD,)
     return _Violation(context.statement, None, error) if isinstance(error, sqlite3.IntegrityError) else None
 
 

@@ -55,6 +55,7 @@ async def test_upgrade_applies_each_missing_revision_once_in_every_shard(tmp_pat
         ("op.get_bind().commit(); op.execute('create table t3 (v)')", "omit commit"),
         ("op.get_bind().rollback()", "omit commit"),
         ("with op.get_context().autocommit_block(): pass", "omit .* autocommit_block"),
+        ("1 / 0", "ZeroDivisionError"),
         ("op.execute('commit')", "omit COMMIT"),
         ("op.execute('create table t1 (v)')", "table t1 already exists"),
     ],
@@ -110,8 +111,9 @@ async def test_parent_table_is_rebuilt_once_the_keys_to_it_are_dropped(action, t
         add_revision(directory, 2, body)
 
     async with deployment(Empty) as it:
-        with pytest.raises(aegis.AegisError, match=r"drop their foreign keys .* 'Rebuild a parent table'"):
+        with pytest.raises(aegis.AegisError, match=r"drop their foreign keys .* 'Rebuild a parent table'") as raised:
             await it.db.call(upgrade(tmp_path / "direct"))
+        assert str(raised.value).count("To rebuild") == 1
         await it.db.call(upgrade(tmp_path / "guided"))
 
         assert [await it.rows(table) for table in ("parents", "children", "toys")] == [[(1, "1")], [(1, 1)], [(1, 1)]]
@@ -155,3 +157,12 @@ async def test_upgrade_takes_effect_once_although_its_leader_is_killed(delay_ms,
         assert await call == ["r2"]
         await asyncio.sleep(1)
         assert await it.rows("t1") == [(2,)]
+
+
+@in_virtual_time
+async def test_directory_without_revisions_is_refused(tmp_path):
+    add_revision(tmp_path, 1, "pass")
+
+    async with deployment(Empty, size=1) as it:
+        with pytest.raises(aegis.CommandFailed, match=r"NoRevision: .* has no revisions"):
+            await it.db.call(upgrade(tmp_path / "versions"))

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import sqlalchemy as sa
 import sqlmodel
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 import aegis_replication as aegis
 from aegis_replication.storage_engine import Command, ShardKey, handles
@@ -197,3 +197,19 @@ def test_import_without_the_extra_says_what_to_install(monkeypatch):
 
     with pytest.raises(ImportError, match=r"install 'aegis-replication\[sqlalchemy\]'"):
         importlib.import_module(name)
+
+
+@in_virtual_time
+async def test_session_uses_the_shard_whatever_its_sessionmaker_binds():
+    factory = sessionmaker(binds={Tag: sa.create_engine("sqlite://")})
+
+    async with deployment(type("Bound", (Tags,), {"session_class": factory}), size=1) as it:
+        await it.db.call(add("a"))
+
+        assert await it.rows("tags") == [("a",)]
+
+
+@in_virtual_time
+async def test_reflection_omits_the_tables_of_the_node():
+    async with deployment(Tags, size=1) as it:
+        assert await it.db.call(write(lambda session: sa.inspect(session.bind).get_table_names())) == ["tags"]
