@@ -158,7 +158,11 @@ _alembic_turns: Final = _Turns()
 
 def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptDirectory, revision: str) -> list[str]:
     """Apply and stamp each missing revision, and return the heads."""
-    if not scripts.get_heads():
+    try:
+        has_revisions = bool(scripts.get_heads())  # this imports their files
+    except (ImportError, SyntaxError) as error:
+        raise CommandFailed("RevisionFailed", f"a revision can't be imported: {error}") from error
+    if not has_revisions:
         raise CommandError(f"{scripts.dir} has no revisions in a folder `versions`")
     missing = [*scripts.iterate_revisions(revision, context.get_current_heads(), implicit_base=True)]
     with Operations.context(context):
@@ -167,7 +171,7 @@ def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptD
             transaction = connection.get_transaction()
             try:
                 script.module.upgrade()
-            except CommandFailed:
+            except (CommandFailed, MemoryError, OSError):  # another node may not have the last two
                 raise
             except Exception as error:
                 _refuse(script, f"{type(cause := getattr(error, 'orig', error)).__name__}: {cause}")

@@ -47,8 +47,6 @@ def test_guide_leads_from_models_to_a_changed_column(tmp_path):
     run("-m", *re.search("`(alembic init .*?)`", GUIDE)[1].split())
     replace_line("alembic.ini", "sqlalchemy.url", re.search("`(sqlalchemy.url = .*?)`", GUIDE)[1])
     replace_line("migrations/env.py", "target_metadata", metadata)
-    env = tmp_path / "migrations/env.py"
-    env.write_text(env.read_text().replace("context.configure(", "context.configure(render_as_batch=True,"))
     for line in commands.splitlines():
         run("-m", *line.split())
     assert run("main.py") == shown

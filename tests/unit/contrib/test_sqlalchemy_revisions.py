@@ -166,3 +166,12 @@ async def test_directory_without_revisions_is_refused(tmp_path):
     async with deployment(Empty, size=1) as it:
         with pytest.raises(aegis.CommandFailed, match=r"NoRevision: .* has no revisions"):
             await it.db.call(upgrade(tmp_path / "versions"))
+
+
+@in_virtual_time
+async def test_revision_that_cannot_be_imported_is_refused(tmp_path):
+    add_revision(tmp_path, 1, "this is no Python")
+
+    async with deployment(Empty, size=1) as it:
+        with pytest.raises(aegis.CommandFailed, match=r"RevisionFailed: .*r1\.py"):
+            await it.db.call(upgrade(tmp_path))
