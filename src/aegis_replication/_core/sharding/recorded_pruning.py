@@ -7,6 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
+from aegis_replication._core.protocol.internal_callers import PRUNING_CONNECTION
 from aegis_replication._core.services.formats import format_refusal
 from aegis_replication._core.services.storage_engines.recorder import PRUNING_REQUEST
 from aegis_replication._core.sharding.engine_shard import EngineShard, Range
@@ -18,7 +19,7 @@ from aegis_replication._core.sharding.engine_splitter import (
 )
 from aegis_replication._core.transactions.recordings import OF_PRUNING, OUTDATED, NeedsRecordings, RecordedParticipant
 
-_NO_CALLER: Final = -(2**60), 0  # no client has this connection, so the host drops the reply
+_NO_CALLER: Final = PRUNING_CONNECTION, 0
 _RETRY_MS: Final = 5_000.0  # after `prune` has raised, or its request was dropped
 
 

@@ -1,0 +1,12 @@
+"""The connection numbers of the requests that a node makes itself. They are negative, so no client has one."""
+
+from typing import Final
+
+PRUNING_CONNECTION: Final = -(2**60)
+"""The connection of a recorded engine's pruning. The host drops its replies."""
+
+LEADER_CONNECTION_BASE: Final = -(2**61)
+"""This number minus a group's id is the connection of its leader's own commands: ticks, or periodic commands."""
+
+RESOLVER_CONNECTION: Final = -(2**62)
+"""The connection of the resolver, which takes its replies out of the effects."""
