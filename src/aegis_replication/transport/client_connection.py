@@ -37,7 +37,7 @@ PING_REQUEST: Final = 2**64 - 1  # the request number of pings; requests are num
 # Each part costs the nodes a round of messages, and a part with writes also a flush. Smaller parts gain less than that.
 _FLUSH_BATCH_MIN: Final = 32
 _COMMAND_FLUSH_BATCH_MIN: Final = 128
-_WRITE_BYTES: Final = 256 * 1024
+_WRITE_BYTES: Final = 256 * 1024  # enough to spare system calls, yet little, since a written request can't be recalled
 _PING_PACKET: Final = encode_request(PING, 0, PING_REQUEST, b"")
 _PING_REPLY_START: Final = bytes([REPLY]) + PING_REQUEST.to_bytes(8, "little")
 _REPLY_EXTRA_BYTES: Final = 64 * 1024  # that a reply adds to the largest request or value, at the most

@@ -5,9 +5,11 @@ from typing import Final, NamedTuple
 from aegis_replication._base.ids import GroupId, NodeId
 
 SLOW_MS: Final = 300.0
-"""A shorter delay of an acknowledgement isn't recorded."""
+"""The shortest delay that is recorded, far above a healthy flush. It is fixed: no election timeout speeds up a disk."""
 
 REMEMBERED_MS: Final = 15_000.0
+"""How long a delay is remembered. It spans several of the slowest flushes, so a record lasts until the next one."""
+
 _DEMAND_MS: Final = 3_000.0  # after which a group that has logged nothing gives up its share of the bandwidth
 
 SLOW_DISKS_TIMEOUTS: Final = 24

@@ -8,7 +8,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.sharding import reconciliation
 from aegis_replication.shard.catalog import Catalog
 
-_RETURNS_WITHOUT_WAIT: Final = 2
+_RETURNS_WITHOUT_WAIT: Final = 2  # even a healthy node can lose a shard once or twice, as in a pause of its process
 _DOUBLINGS_MAX: Final = 3  # few, because `wait_at_rest` waits for the return to a node that has recovered
 _MEMORY_PAUSES: Final = 100  # after the last return, until all are forgotten
 

@@ -296,7 +296,11 @@ class TxnPlan:
         return count
 
     def _count(self, read: Read, overlay: Overlay, removed: KeyRanges) -> Steps:
-        """Return the number of keys in a range. The work depends on the store, so it doesn't count as examining."""
+        """Return the number of keys in a range, including the effects of this Txn's earlier steps.
+
+        Only some stores scan the keys to count them. Charging those keys against the limit on examined rows would
+        abort the Txn on some replicas and not on others, so they are free.
+        """
         store, count = self._machine.store, 0
         for start, end in removed.gaps(read.start, read.end):
             if store.counts_by_scanning:

@@ -149,7 +149,7 @@ class MemoryStore:
         raise ProtocolError("not a key-value snapshot: it is a checkpoint, whose rows are in a disk store")
 
     def extend_range(self) -> Steps:
-        """Return no steps: this store takes any key."""
+        """Do nothing, because a split doesn't restrict the keys that a memory store can hold later."""
         yield from ()
 
     def count_moving(self, cut: Cut) -> None:

@@ -44,6 +44,11 @@ class History:
         self.compares_digests = False
         self.queries_reading_now: list[Any] = []
 
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the first replica has recorded its changes, so that the others replay them and run no handler."""
+        return bool(self.recordings)
+
     def record(self) -> None:
         """Apply the commands one by one to the first replica. Move those that a dry run would refuse to `failed`."""
         while failed := self._record_until_failure():
