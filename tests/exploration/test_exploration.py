@@ -12,8 +12,8 @@ from tests.exploration.scenarios import SCENARIOS
 # The largest search takes minutes of CPU time, and shares its core with other tests.
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
-# Only `make explore` runs these. No search of them has been completed.
-UNFINISHED = ("learner-3", "outdated-3", "leased-3", "emptied-3")
+# Only `make explore` runs these.
+UNTESTED = ("learner-3", "outdated-3", "leased-3", "emptied-3")
 
 # The mutants that each scenario finds. They also show that its prefix still reaches the rules that it was written for.
 FINDS = {
@@ -50,7 +50,7 @@ def collected_explorer():
     gc.collect()
 
 
-@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name not in UNFINISHED])
+@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name not in UNTESTED])
 def test_no_sequence_of_deviations_breaks_safety(scenario):
     result = Explorer(SCENARIOS[scenario]).explore()
 
