@@ -67,7 +67,7 @@ def _check_leader_completeness(history: History, views: dict[str, View]) -> None
             is_complete = _starts_with(view.log, history.committed[:owed])
             assert is_complete, f"leader completeness: {name} leads without a committed entry"
         if not _starts_with(view.stored, history.committed):
-            assert not _could_win(name, views), f"lost write: after a power cut, {name} could win without it"
+            assert not _could_win(name, views), f"lost write: a power cut could elect {name}, which lacks an entry"
 
 
 def _could_win(name: str, views: dict[str, View]) -> bool:
