@@ -8,11 +8,9 @@ from typing import Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.config.remembered import replace_file
+from aegis_replication.storage.directory import SQLITE_VERSION_NAME
 
 log = logging.getLogger("aegis.node")
-
-# The header of a database names the version too. But closing that file would drop this process's locks on it.
-_FILE_NAME: Final = "sqlite-version"
 
 _HAS_CHANGED: Final = (
     "node=%s: SQLite has changed from %s to %s, so the same statement can write different rows. If your engine uses "
@@ -26,8 +24,11 @@ def loaded_sqlite_version() -> str:
 
 
 def record_sqlite_version(directory: Path, node: NodeId) -> None:
-    """Store the loaded version in `directory`, and warn if the node last ran with another."""
-    path, version, stored = directory / _FILE_NAME, loaded_sqlite_version(), ""
+    """Store the loaded version in `directory`, and warn if the node last ran with another.
+
+    The header of a database names the version too, but closing that file would drop this process's locks on it.
+    """
+    path, version, stored = directory / SQLITE_VERSION_NAME, loaded_sqlite_version(), ""
     with contextlib.suppress(OSError):
         stored = path.read_text("ascii", "replace").strip()
     if version and version != stored:

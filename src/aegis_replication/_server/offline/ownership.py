@@ -18,6 +18,7 @@ from aegis_replication.storage.directory import (
     MACHINES_NAME,
     QUARANTINE_DIRECTORY_PREFIX,
     SNAPSHOTS_NAME,
+    SQLITE_VERSION_NAME,
 )
 from aegis_replication.storage.files import Files, RealFiles
 
@@ -30,6 +31,7 @@ _NODE_NAMES: Final = frozenset(
         STORE_NAME,
         EXPORTS_NAME,
         MACHINES_NAME,
+        SQLITE_VERSION_NAME,
         remembered.FILE_NAME,
     )
 )

@@ -108,6 +108,17 @@ def test_failed_tool_hands_over_its_files_and_those_of_a_killed_one_but_no_other
     assert not_owned(tmp_path) == ["hard", "linked", "notes", "outside", "symbolic"]
 
 
+def test_version_of_sqlite_that_root_has_stored_is_handed_over(tmp_path):
+    (directory := tmp_path / "data").mkdir()
+    give_away(directory)
+    (directory / "sqlite-version").touch()
+
+    with keeping_owner(directory):
+        pass
+
+    assert not_owned(directory) == []
+
+
 def test_refused_change_of_the_owner_names_the_remedy(tmp_path, monkeypatch):
     def refuse(*_):
         raise PermissionError(1, "Operation not permitted")
