@@ -211,7 +211,7 @@ class _Dialect(SQLiteDialect_pysqlite):
 
 
 class _Violation(exc.IntegrityError, sqlite3.IntegrityError):
-    """What a handler catches as SQLAlchemy's error, and what the base turns into CommandFailed as sqlite3's."""
+    """A violated constraint, as SQLAlchemy's error for handlers, and as sqlite3's for the base's CommandFailed."""
 
     def __str__(self) -> str:
         return str(self.orig)

@@ -6,7 +6,7 @@ PRUNING_CONNECTION: Final = -(2**60)
 """The connection of a recorded engine's pruning. The host drops its replies."""
 
 LEADER_CONNECTION_BASE: Final = -(2**61)
-"""This number minus a group's id is the connection of its leader's own commands: ticks, or periodic commands."""
+"""The base of the connections of a leader's ticks and periodic commands. Each group subtracts its id."""
 
 RESOLVER_CONNECTION: Final = -(2**62)
 """The connection of the resolver, which takes its replies out of the effects."""
