@@ -4,7 +4,6 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -46,6 +45,11 @@ def write_prices(cluster, first):
     return asyncio.run(write())
 
 
+def read_prices(directory, group):
+    """Return the rows of one replica in the directory of a stopped node."""
+    return tuple(tables_in(directory / f"machines/{group}/engine-state/engine.db")["prices"])
+
+
 @pytest.mark.parametrize(
     ("engine", "shards", "takes_snapshot"),
     [("RecordedPrices", 4, True), ("Prices", None, True), pytest.param("RecordedPrices", None, False, id="control")],
@@ -73,18 +77,16 @@ def test_node_that_joins_after_an_upgrade_has_the_same_rows(engine, shards, take
         pytest.skip(f"SQLite {old} and {new} compute the same values: use a Python with a version before 3.43")
     cluster.add("n4").start()
     cluster.wait_answering("n4")
-    if shards:
-        run_aegis(cluster, "shard", "rebalance")
+    # The placements say which files to read: a replica that has moved away is deleted only some time after the move.
+    holders = {row.id: row.voters for row in cluster.wait_at_rest().shards} if shards else {1: [*cluster.nodes]}
     cluster.wait_caught_up()
     for node in cluster.nodes.values():
         node.terminate()
 
-    copies = defaultdict(dict)
-    for path in tmp_path.glob("n*/machines/[0-9]*/engine-state/engine.db"):
-        copies[path.parents[1].name][path.parents[3].name] = tuple(tables_in(path)["prices"])
-    assert any("n4" in each for each in copies.values())
-    assert sum(len(rows) for each in copies.values() for rows in each.values()) == 2 * ROWS * (3 if shards else 4)
-    assert all(len({*each.values()}) == 1 for each in copies.values()) == takes_snapshot
+    copies = [[read_prices(tmp_path / name, group) for name in names] for group, names in holders.items()]
+    assert any("n4" in names for names in holders.values())
+    assert sum(len(rows) for each in copies for rows in each) == 2 * ROWS * (3 if shards else 4)
+    assert all(len({*each}) == 1 for each in copies) == takes_snapshot
     assert notes == [True, True, False]
     warned = [f"changed from {old} to {new}" in node.log_path.read_text() for node in cluster.nodes.values()]
     assert warned == [True, True, True, False]
