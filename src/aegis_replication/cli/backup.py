@@ -40,6 +40,10 @@ restore_app = make_command(
     "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
     "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
 )
+# An alias needs its own app, because registering it sets the app's help text.
+snapshot_restore_app = make_command(
+    "restore", "aegis snapshot restore orders.backup --data ./r1 --name r1 --cluster orders-restored"
+)
 
 _SPOOL_NAME: Final = "the temporary file for standard output"
 
@@ -130,6 +134,7 @@ async def _send(spool: BinaryIO) -> None:
 
 
 @restore_app.default
+@snapshot_restore_app.default
 def restore(
     file: PathOrDash,
     /,

@@ -38,7 +38,7 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 
 app = make_command("snapshot", "aegis snapshot inspect orders.backup", "aegis snapshot list ./n1")
 app.command("aegis_replication.cli.backup:save_app", name="save", help="An alias of `aegis backup`.")
-app.command("aegis_replication.cli.backup:restore_app", name="restore", help="An alias of `aegis restore`.")
+app.command("aegis_replication.cli.backup:snapshot_restore_app", name="restore", help="An alias of `aegis restore`.")
 
 
 @subcommand(app, "aegis snapshot take")
