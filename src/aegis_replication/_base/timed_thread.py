@@ -1,9 +1,27 @@
 """Times the work of a thread that runs a storage engine. One task may call many handlers."""
 
 import threading
+from collections.abc import Callable
+from functools import partial
+from operator import methodcaller
+from typing import Final
 
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.histogram import Histogram
+
+
+class _PerThread(threading.local):
+    """The check behind `is_abandoned`. It returns False unless a `TimedThread` has set its own."""
+
+    is_abandoned: Callable[[], bool] = bool
+
+
+_per_thread: Final = _PerThread()
+
+# Not a Python function: in the main thread, that would run the signal handlers, and sqlite3 discards the exceptions of
+# its callbacks, such as KeyboardInterrupt.
+is_abandoned: Final[Callable[[], bool]] = partial(methodcaller("is_abandoned"), _per_thread)
+"""Returns whether the node has asked this thread's running handler to end, because nobody needs its result."""
 
 
 class TimedThread(threading.Thread):
@@ -13,6 +31,11 @@ class TimedThread(threading.Thread):
     handler_durations: Histogram | None = None  # for the handlers of its task
     abandoned_at: float | None = None  # the `progressed_at` of a handler that should end, so no later one is affected
 
+    def run(self) -> None:
+        """Run the thread's target, in which `is_abandoned` answers for this thread."""
+        _per_thread.is_abandoned = lambda: self.abandoned_at == self.progressed_at
+        super().run()
+
 
 def record_handler(began_at: float) -> None:
     """Record that a handler, which this thread has called at `began_at`, has ended."""
@@ -20,12 +43,6 @@ def record_handler(began_at: float) -> None:
     if isinstance(thread, TimedThread) and thread.handler_durations is not None:
         thread.progressed_at = system_time()
         thread.handler_durations.observe(thread.progressed_at - began_at)
-
-
-def is_abandoned() -> bool:
-    """Return whether the node has asked this thread's running handler to end, because nobody needs its result."""
-    thread = threading.current_thread()
-    return isinstance(thread, TimedThread) and thread.abandoned_at == thread.progressed_at
 
 
 def record_progress() -> None:

@@ -1,5 +1,6 @@
 """A node interrupts a stuck statement once nobody needs its result. These tests use real threads."""
 
+import _thread
 import threading
 
 import pytest
@@ -7,10 +8,12 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._server.node import slow_tasks, stall_timer
 from aegis_replication.sqlite import RecordedSQLiteEngine, _connection
-from tests.support.sqlite_clusters import Scripted, command, query, running, until
+from aegis_replication.testing import check_machine
+from tests.support.sqlite_clusters import Scripted, command, query, running, scripted, until
 from tests.support.waiting import HUNG_SECONDS
 
 ENDLESS = "with recursive up(n) as (select 1 union all select n from up) select count(*) from up"
+LONG = ENDLESS.replace("n from up)", "n + 1 from up where n < 100000)")
 
 
 class Plain(Scripted):
@@ -72,8 +75,16 @@ async def test_long_statement_continues_while_its_result_is_needed(is_command, m
             pass
         for _ in range(5):  # longer than a stuck handler
             assert checks.acquire(timeout=HUNG_SECONDS)
-        return engine.db.execute(ENDLESS.replace("n from up)", "n + 1 from up where n < 100000)")).fetchone()[0]
+        return engine.db.execute(LONG).fetchone()[0]
 
     monkeypatch.setattr(slow_tasks.SlowTasks, "abandon_unwanted", check)
     async with running(Recorded, timeout=HUNG_SECONDS) as (_, db):
         assert await (db.call(command(handler)) if is_command else db.query(query(handler))) == 100_000
+
+
+def test_ctrl_c_during_a_long_statement_ends_check_machine():
+    # The function is no Python code, so the signal stays pending while the statement continues.
+    engine = scripted(configure=lambda _, db: db.create_function("ctrl_c", 0, _thread.interrupt_main))
+
+    with pytest.raises(KeyboardInterrupt):
+        check_machine(engine, [command(f"select ctrl_c(), ({LONG})")], [query("select * from t")])
