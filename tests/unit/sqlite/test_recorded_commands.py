@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import uuid
+from collections import UserDict
 from contextlib import suppress
 from itertools import count
 from types import MappingProxyType
@@ -277,13 +278,14 @@ async def test_rollback_to_a_savepoint_undoes_a_new_full_text_table(engine, roll
         assert await it.rows("t") == [(1,)]
 
 
+@pytest.mark.parametrize("script", ["-- nothing to do", "/* unterminated", "\ufeff"])
 @in_virtual_time
-async def test_empty_script_after_a_caught_conflict_is_replayed():
+async def test_empty_script_after_a_caught_conflict_is_replayed(script):
     def handler(engine):
         with suppress(sqlite3.IntegrityError):
             engine.db.execute("insert into t values (1)")
         engine.db.execute("select * from t").fetchall()
-        engine.db.executescript("-- nothing to do")
+        engine.db.executescript(script)
 
     async with deployment() as it:
         for _ in range(3):
@@ -297,3 +299,15 @@ async def test_parameters_in_another_mapping_than_a_dict_are_refused_clearly():
     async with deployment(size=1) as it:
         with pytest.raises(aegis.InvalidCommand, match="pass a dict"):
             await it.db.call(command(lambda engine: engine.db.execute("select :a", MappingProxyType({"a": 1}))))
+
+
+@in_virtual_time
+async def test_parameters_can_be_a_mapping_that_also_takes_positions():
+    class Row(UserDict):
+        def __missing__(self, place):
+            return [*self.values()][place]
+
+    async with deployment() as it:
+        await it.db.call(command(lambda engine: engine.db.execute("insert into t values (?)", Row(v=7))))
+
+        assert await it.rows("t") == [(7,)]
