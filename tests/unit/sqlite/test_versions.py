@@ -46,6 +46,16 @@ async def test_directory_without_the_stored_version_counts_as_unchanged(has_file
 
 
 @in_virtual_time
+async def test_damaged_file_of_the_version_is_replaced_without_a_warning(tmp_path, caplog):
+    async with running(directory=tmp_path):
+        pass
+    (stored := tmp_path / "n1/sqlite-version").write_bytes(bytes(4096))
+
+    async with running(directory=tmp_path):
+        assert (warnings_in(caplog), stored.read_text().strip()) == ([], sqlite3.sqlite_version)
+
+
+@in_virtual_time
 async def test_status_notes_different_versions_of_sqlite(monkeypatch):
     async with running(size=2) as (cluster, _):
         first, second = (node.status_report() for node in cluster.nodes.values())

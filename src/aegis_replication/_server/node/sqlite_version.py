@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import re
 import sys
 from pathlib import Path
 from typing import Final
@@ -32,6 +33,6 @@ def record_sqlite_version(directory: Path, node: NodeId) -> None:
     with contextlib.suppress(OSError):
         stored = path.read_text("ascii", "replace").strip()
     if version and version != stored:
-        if stored:
+        if re.fullmatch(r"[\d.]{5,20}", stored):  # a missing or damaged file counts as unchanged
             log.warning(_HAS_CHANGED, node, stored, version)
         replace_file(path, version.encode())
