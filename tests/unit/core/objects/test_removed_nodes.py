@@ -90,6 +90,31 @@ async def test_client_leaves_a_removed_node_unless_it_was_given_no_other(cluster
     assert await visits.value() == expected
 
 
+@on_nodes(4)
+async def test_client_stays_with_an_isolated_member_that_a_former_member_once_refused(cluster):
+    db = cluster.client_of("n1", "n2")
+    await cluster.counter("n1").increment(consistency="all")
+    cluster.partition(["n4"])
+    await asyncio.sleep(5)
+    await db.remove_node("n4")
+    await asyncio.sleep(30)  # until the leader has stopped telling n4 of its removal
+    cluster.heal()
+    await asyncio.sleep(3)
+    await cluster.kill("n3")
+    await db.remove_node("n3")
+    await db.add_node("n4", "n4.invalid:1")
+    await asyncio.sleep(30)
+    assert [*cluster.nodes["n4"].status_report().refused_by] == ["n3"]
+    cluster.partition(["n4"])
+    visits = cluster.client_of("n4", "n1").crdt("visits", "PNCounter")
+
+    for _ in range(3):
+        await asyncio.sleep(6)
+        await visits.increment()
+
+    assert await cluster.counter("n4").value() == 4
+
+
 @on_nodes()
 async def test_node_whose_flushes_take_seconds_can_be_removed_during_updates(cluster, monkeypatch):
     await cluster.client().transfer_leader("n1")
