@@ -13,6 +13,13 @@ from aegis_replication.state_machine.commands import Condition, Put, Store
 from aegis_replication.state_machine.limits import LEASE_ID_HIGHEST, TTL_MS_MAX
 
 
+class GrantRefused(Refused, Unavailable):
+    """The lease of a write was not granted, and only nodes of another cluster have answered.
+
+    It is also Unavailable, which programs retry: the client's own cluster may only be down.
+    """
+
+
 class Attachable(Protocol):
     """A lease of the async or the blocking API."""
 
@@ -100,7 +107,7 @@ class Guards:
         except TimeoutError:
             # The grant would have reported this at its own timeout.
             if why := max(lease._cluster_mismatch() for lease, _ in self._leased):
-                raise Refused(f"the lease of a write was not granted: {why}") from None
+                raise GrantRefused(f"the lease of a write was not granted: {why}") from None
             raise Unavailable("the lease of a write was not granted in time; nothing was written: try again") from None
         return None if deadline is None else seconds_until(deadline)
 

@@ -54,6 +54,8 @@ class Instance:
         try:
             yield
         except (*OUTAGE, *errors) as error:
+            if isinstance(error, Refused) and not isinstance(error, errors):  # that of a lease is Unavailable too
+                raise
             self.last_error = f"{type(error).__name__}: {error}"
             self._op.record.log(f"{self.name}: {self.last_error}")
 

@@ -28,7 +28,9 @@ def test_first_write_of_a_lease_raises_refused_if_only_another_cluster_answers()
                 for name in [*old.nodes]:
                     await old.kill(name)
 
-                with pytest.raises(aegis.Refused, match="create a new client"):
+                with pytest.raises(aegis.Refused, match="create a new client") as raised:
                     await db.put("k", "v", lease=lease, timeout=3)
+
+                assert isinstance(raised.value, aegis.Unavailable)  # so a retry loop outlasts a mere outage
 
     run(main())
