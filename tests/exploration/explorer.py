@@ -15,7 +15,7 @@ from tests.exploration.scenario import Action, Event, Scenario, Step
 from tests.exploration.transitions import Outcome, Transitions
 from tests.exploration.wording import as_route, as_sentence
 
-STATES_MAX = 3_000_000  # above the largest search of the tests
+STATES_MAX = 10_000_000  # above the largest search of the tests
 
 Budget = tuple[str, ...]  # the deviations that may still happen
 
@@ -112,7 +112,6 @@ class Explorer:
 
     def _moves(self, world: World) -> Iterator[Move]:
         """Yield all that can happen next."""
-        nodes = self._scenario.nodes
         if world.due:
             number, rest = world.due[0], replace(world, due=world.due[1:])
             event = self._events[number]
@@ -124,15 +123,12 @@ class Explorer:
             yield from self._obstructions(rest, number, ends)
             yield _PLAINLY, number, self._after(rest, number) or rest
             yield from self._irregular_deliveries(rest, number)
-            # Nodes affect each other only by events, so anything else can wait until just before a node's next one.
-            nodes = event.target
         for position, number in enumerate(world.delayed):
-            if self._events[number].target in nodes:
-                rest = replace(world, delayed=world.delayed[:position] + world.delayed[position + 1 :])
-                yield _PLAINLY, number, self._after(rest, number)
-                yield from self._irregular_deliveries(rest, number)
+            rest = replace(world, delayed=world.delayed[:position] + world.delayed[position + 1 :])
+            yield _PLAINLY, number, self._after(rest, number)
+            yield from self._irregular_deliveries(rest, number)
         if world.budget:
-            for node in nodes:
+            for node in self._scenario.nodes:
                 for number, budget in self._inputs(node, world.budget, world.history):
                     yield _PLAINLY, number, self._after(replace(world, budget=budget), number)
 

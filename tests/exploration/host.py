@@ -9,6 +9,7 @@ import msgspec
 
 from aegis_replication._core.consensus import invariants
 from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS, Bootstrap
+from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message, RequestVote, VoteReply
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.peer_info import PeerInfo
@@ -16,7 +17,7 @@ from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication.errors import ChangePending, ChangeRefused, NotLeader, Overloaded
 from aegis_replication.log import NOTHING, EntryId, HardState, Kind, LogWrite, RecoveredGroup
 from aegis_replication.raft import Raft, RaftConfig
-from tests.exploration.properties import Log, View
+from tests.exploration.properties import Log, View, newest_configuration
 from tests.exploration.scenario import Action, Event, Scenario
 
 _REFUSALS = (NotLeader, Overloaded, ChangePending, ChangeRefused)
@@ -89,6 +90,9 @@ class Host:
         stored = covered + tuple(each for each in disk.entries if each.index > len(covered) and continues_snapshot)
         assert entries[: log.durable] == stored[: log.durable], "it counts an entry as durable that its disk lacks"
         assert log.base in (NOTHING, *(each.id for each in self.applied)), "its log begins after an unapplied entry"
+        assert newest_configuration(entries) in (None, self.raft.configuration), "its log has other members"
+        saved = decode_configuration(disk.snapshot.configuration) if covered else None
+        assert saved == newest_configuration(covered), "its snapshot has other members than the entries in it"
         return View(self.raft.term, self.raft.is_leader, entries, log.committed, self.applied, stored, self.is_emptied)
 
     def fingerprint(self) -> bytes:

@@ -3,7 +3,7 @@
 from itertools import combinations
 from typing import NamedTuple
 
-from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
 from aegis_replication.log import NOTHING, Entry, Kind
 
 Log = tuple[Entry, ...]  # from index 1 on, including what a snapshot covers
@@ -52,6 +52,11 @@ def check(history: History, before: View, after: View, views: dict[str, View]) -
     return history
 
 
+def newest_configuration(log: Log) -> Configuration | None:
+    """Return the last configuration in `log`, if it has one."""
+    return next((decode_configuration(each.payload) for each in reversed(log) if each.kind == Kind.CONFIGURATION), None)
+
+
 def _check_log_matching(views: dict[str, View]) -> None:
     for (one, first), (other, second) in combinations(views.items(), 2):
         pairs = zip(first.log, second.log, strict=False)
@@ -73,10 +78,9 @@ def _check_leader_completeness(history: History, views: dict[str, View]) -> None
 def _could_win(name: str, views: dict[str, View]) -> bool:
     """Return whether the paper's rules would elect `name` if all nodes restarted now. Emptied nodes are left out."""
     kept = {node: view.stored for node, view in views.items() if not view.is_emptied}
-    configurations = [each.payload for each in kept.get(name, ()) if each.kind == Kind.CONFIGURATION]
-    if not configurations:
+    newest = newest_configuration(kept.get(name, ()))
+    if newest is None:
         return False
-    newest = decode_configuration(configurations[-1])
     last = {node: stored[-1].id if stored else NOTHING for node, stored in kept.items()}
     votes = {node for node in last if last[node] <= last[name]}
     halves = [half for half in (newest.voters, newest.outgoing) if half]

@@ -6,8 +6,8 @@ from argparse import ArgumentParser
 from contextlib import nullcontext
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.simulation.mutants import find
 from tests.exploration.explorer import STATES_MAX, Explorer
+from tests.exploration.mutants import find
 from tests.exploration.scenarios import SCENARIOS
 
 
@@ -15,9 +15,11 @@ def main(arguments: list[str] | None = None) -> int:
     """Return 0 if the search is complete, and has found no violation."""
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("scenario", choices=SCENARIOS, metavar="SCENARIO", help=f"one of {', '.join(SCENARIOS)}")
-    parser.add_argument("--mutant", help="a bug to inject, from `aegis simulate --mutant list`")
+    parser.add_argument("--mutant", help="a bug to inject, from mutants.py or `aegis simulate --mutant list`")
     parser.add_argument("--states", type=int, default=STATES_MAX, help="the number of states at which to give up")
     options = parser.parse_args(arguments)
+    if not __debug__:
+        parser.error("the checks are assertions, so run Python without -O and PYTHONOPTIMIZE")
     try:
         mutation = find(options.mutant).applied() if options.mutant else nullcontext()
     except InvalidArgument as error:

@@ -65,6 +65,12 @@ LEASED = (
     + do("a", "set_lease", 5)
     + do("a", "heartbeat", times=2)
 )
+# a's lease has ended, and b has won the next term without it.
+EXPIRED = LEASED + do("b", "timeout", lose=f"{ALL_OF_A}|c>b.* RequestVote", times=2)
+# a has confirmed a read of entry 2, and is then deposed. The replies to its round of heartbeats can arrive again.
+CONFIRMED = STABLE + do("a", "read", 9, 2) + do("b", "timeout", lose=ALL_OF_A)
+# b and c have elected b, while a still reaches its learner.
+PARTED = LEARNER + do("b", "timeout", lose="[ad]>[bc]|[bc]>[ad]")
 # After a power cut, only a has its disk. The bootstrap guards of b and c have heard from each other, and from a.
 EMPTIED = WRITTEN + do("a", "crash") + do("b", "lose_disk", lose="b>c") + do("c", "lose_disk")
 
@@ -138,6 +144,9 @@ NARROW = {
     "lease-reads": Scenario(
         LEASED, "timeout transfer cut read", 3, settings={"check_quorum": False}, shares_clock=True
     ),
+    "expired-lease": Scenario(EXPIRED, "read read propose", settings={"check_quorum": False}, shares_clock=True),
+    "old-replies": Scenario(CONFIRMED, "read echo echo"),
+    "learner-reads": Scenario(PARTED, "read delay delay", nodes="abcd"),
     "transfers": Scenario(STABLE, "transfer transfer disconnect timeout propose delay", 3, has_incarnations=True),
     "rival-changes": Scenario(
         STABLE, "timeout change delay", nodes="abcd", founders="abcd", changes=(REMOVE_A, REMOVE_C)

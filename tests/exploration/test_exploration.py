@@ -4,9 +4,9 @@ import gc
 
 import pytest
 
-from aegis_replication.simulation.mutants import find
 from tests.exploration import run_scenario
 from tests.exploration.explorer import Explorer
+from tests.exploration.mutants import find
 from tests.exploration.scenarios import SCENARIOS
 
 # The largest search takes minutes of CPU time, and shares its core with other tests.
@@ -28,6 +28,7 @@ FINDS = {
     "learner-2": "joint_left_at_once learner_counts removed_leader_counts strangers_count two_changes_pending",
     "joint-2": "new_half_commits",
     "shrinking-2": "configuration_not_rolled_back half_commits",
+    "leaving-2": "snapshot_has_newest_members",
     "reused-2": "cluster_id_saved_late first_entries_elect origin_by_first_entries vote_belongs_to_name",
     "reused-3": "origin_forgotten",
     "reused-bare-2": "known_committed_ignored",
@@ -37,6 +38,9 @@ FINDS = {
     "late-votes": "late_votes_elect_twice",
     "reads": "answer_serves_later_reads read_before_no_op read_index_without_round",
     "lease-reads": "lease_kept_after_handover votes_not_held",
+    "expired-lease": "read_lease_never_ends",
+    "old-replies": "old_reply_confirms_read",
+    "learner-reads": "learner_confirms_read",
     "transfers": "proposals_while_handing_over transfer_to_stopped_node transfer_waits_for_stopped_node",
     "rival-changes": "change_before_own_commit",
     "any-order-pair": "half_wins",
