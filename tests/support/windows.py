@@ -18,7 +18,6 @@ LEFT_OUT = {
     "tests/paper": _PURE,
     "tests/process": "drives processes with POSIX's signals; tests/external/windows has the tests of real processes",
     "tests/properties": _PURE,
-    "tests/released": _PURE,
     "tests/scenarios": _PURE,
     "tests/simulation": _PURE,
     "tests/typing": "runs the type checkers, which `make check` runs for Windows too",
