@@ -100,7 +100,7 @@ CONTROLS = {
     ),
     "late_founder_has_no_address": Search(
         [instead(membership, "add_listed_addresses", lambda configuration, listed: configuration)],
-        birth="found_without_third",
+        birth="found_and_lose_third",
         script="set_leases",
         faults="pause",
         violates=OUTAGE,
