@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.changes import Remove
-from aegis_replication._core.consensus.configuration import ConfigurationStack, make_configuration
+from aegis_replication._core.consensus.configuration import ConfigurationStack, Intervention, make_configuration
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import CONFIGURATION, entry, replica, replicating, request_vote, snapshot_meta
 
@@ -35,3 +35,18 @@ def test_leaving_member_with_a_known_directory_keeps_its_progress():
     raft.propose_change(Remove("c"))
 
     assert raft.current_role.replication.matches["c"] == 2
+
+
+@pytest.mark.parametrize(
+    ("history", "superseded"),
+    [
+        ([("recovered", 5), ("resumed", 6)], (6, 5)),
+        ([("recovered", 0)], ()),
+        ([("restored", 5)], ()),
+        ([("recovered", 5), ("restored", 6), ("recovered", 7)], (7,)),
+    ],
+)
+def test_cluster_supersedes_only_what_was_given_up_since_its_latest_restore(history, superseded):
+    notes = [Intervention(what, "a", 0, 1, 1, "", origin) for what, origin in history]
+
+    assert make_configuration("a", interventions=notes).superseded_origins == superseded

@@ -19,7 +19,7 @@ from aegis_replication.storage.files import opened
 from aegis_replication.storage.inspection import Inspection
 from aegis_replication.storage.segments import SEGMENT_BYTES_MIN
 
-DATA, NOW_MS, LAST = f"{ROOT}/data", 1_790_000_000_000, 30
+DATA, NOW_MS, LAST, ORIGIN = f"{ROOT}/data", 1_790_000_000_000, 30, 77
 SOLE = make_configuration(["n1"])
 
 
@@ -41,7 +41,7 @@ def write_log(*, snapshot_at=0, last_configuration=SOLE, retire=False):
             kind, payload = (Kind.CONFIGURATION, members.encode()) if members else (Kind.COMMANDS, label(index) * 150)
             entry = make_entry(DATA_GROUP, 1, index, kind, payload, stamp=index)
             change = make_entry(OWN_GROUP, 1, index, Kind.COMMANDS, label(index, OWN_GROUP))
-            state = HardState(1) if index == 1 else None
+            state = HardState(1, origin=ORIGIN) if index == 1 else None
             writes = [LogWrite(DATA_GROUP, index, state, (entry,)), LogWrite(OWN_GROUP, index, state, (change,))]
             storage.write(writes, durable=True)
         if snapshot_at:
@@ -110,6 +110,14 @@ def test_cut_keeps_the_entries_before_the_damage_and_the_old_log(header):
     assert segments(disk, done.kept_in) == old
     with Inspection(done.kept_in, files=disk) as inspection:
         assert [each.severity for each in inspection.verify()] == ["damage"]
+
+
+def test_cut_supersedes_the_cluster_of_the_old_log():
+    disk = destroy(write_log(), label(20))
+
+    cut(disk)
+
+    assert configuration_of(recover(disk)[DATA_GROUP]).superseded_origins == (ORIGIN,)
 
 
 def test_changes_of_objects_are_cut_separately():

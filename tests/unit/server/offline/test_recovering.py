@@ -147,8 +147,8 @@ def test_recovered_survivor_runs_alone_with_its_data(root):
     assert status["incarnation"] == done.incarnation
     assert done.removed == tuple(name for name in ("n1", "n2", "n3") if name != best.node)
     audit = group["interventions"]
-    assert [(each["what"], each["node"], each["index"]) for each in audit] == [
-        ("recovered", best.node, best.last_index)
+    assert [(each["what"], each["node"], each["index"], each["replaced_origin"]) for each in audit] == [
+        ("recovered", best.node, best.last_index, best.origin)
     ]
     with Inspection(best.directory) as inspection:
         assert not [each for each in inspection.verify() if each.severity == "damage"]
