@@ -18,6 +18,7 @@ python tests/golden/make_directory.py tests/golden/frames-12 12
 python tests/golden/make_directory.py tests/golden/frames-13 13
 python tests/golden/make_directory.py tests/golden/frames-14 14
 python tests/golden/make_directory.py tests/golden/frames-15 15
+python tests/golden/make_directory.py tests/golden/frames-16 16
 """
 
 import json

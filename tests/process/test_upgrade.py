@@ -41,9 +41,10 @@ EARLIER = {
     "0.7.0": ("105e7db8", 14),
     "0.8.0": ("965082f4", 14),
     "0.9.0": ("64c22c53", 15),
+    "0.10.0": ("d1752d1c", 15),
 }
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
-LAST = max(EARLIER)
+LAST = list(EARLIER)[-1]
 MACHINES = {"accounts": "sqlite_machine:accounts", **ENGINES}
 
 
@@ -223,13 +224,13 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.parametrize(
     ("version", "kind", "shards"),
     [
-        ("0.9.0", "keys", None),
-        ("0.9.0", "keys", 3),
-        ("0.9.0", "accounts", None),
-        ("0.9.0", "plain", None),
-        ("0.9.0", "transactional", 3),
-        *variants.long(("0.8.0", "keys", 3), ("0.7.0", "keys", 3), ("0.6.0", "transactional", 3)),
-        *variants.long(("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
+        ("0.10.0", "keys", None),
+        ("0.10.0", "keys", 3),
+        ("0.10.0", "accounts", None),
+        ("0.10.0", "plain", None),
+        ("0.10.0", "transactional", 3),
+        *variants.long(("0.9.0", "keys", 3), ("0.8.0", "keys", 3), ("0.7.0", "keys", 3)),
+        *variants.long(("0.6.0", "transactional", 3), ("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
     ],
 )
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
