@@ -1,4 +1,4 @@
-"""Simulated runs in which an emptied initial voter returns with `wait_for_all_founders`."""
+"""Simulated runs in which an emptied initial voter returns with its list of peers."""
 
 import pytest
 

@@ -93,7 +93,7 @@ def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -
     log = [entry(1, at, each.encode(), kind=CONFIGURATION, count=0) for at, each in enumerate((both, without_a), 1)]
     raft = replica("a", entries=log, voters="ab")
     raft.peer_infos["a"] = PeerInfo(incarnation=1)
-    bootstrap = raft._state.bootstrap_guard = Bootstrap((), 0.0)
+    bootstrap = raft._state.bootstrap_guard = Bootstrap(())
     bootstrap.is_refused = bootstrap.is_finished = True
 
     time_out(raft)

@@ -1,11 +1,12 @@
-"""With `wait_for_all_founders`, a new cluster needs all its initial voters. The tests run in virtual time."""
+"""A new cluster needs all its initial voters. The tests run in virtual time."""
 
 import asyncio
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.config.loading import load_config
+from aegis_replication.state_machine.commands import Put
+from aegis_replication.transport import MemoryNetwork
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -13,16 +14,16 @@ from tests.support.virtual_time import run
 @pytest.mark.parametrize("shards", [None, 2])
 def test_founders_wait_for_the_last_one_and_name_it(shards, caplog):
     def founder(name):
-        return aegis.open(node_id=name, peers=["a", "b", "c"], shards=shards, wait_for_all_founders=True)
+        return aegis.open(node_id=name, peers=["a", "b", "c"], shards=shards)
 
     async def warnings_of(db):
         return [text for status in await db.status() if status.node == "a" for text in status.report["warnings"]]
 
     async def main():
         async with founder("a") as db, founder("b"):
-            with pytest.raises(aegis.AegisError):
-                await db.put("k", "early", timeout=5)
-            assert "until it has reached b, c:" in caplog.text
+            with pytest.raises(aegis.Unavailable):
+                await db.put("k", "early", timeout=60)
+            assert "node=a: its data directory is new, so it doesn't vote until it has reached c:" in caplog.text
             assert "until it has reached c:" in (await warnings_of(db))[0]
 
             async with founder("c"):
@@ -32,29 +33,44 @@ def test_founders_wait_for_the_last_one_and_name_it(shards, caplog):
     run(main())
 
 
-@pytest.mark.parametrize("is_absent", [False, True])
-def test_late_founder_warns_only_if_it_votes_without_having_reached_another(is_absent, caplog):
-    def founder(name):
-        return aegis.open(node_id=name, peers=["a", "b", "c"])
-
+def test_founders_that_start_together_log_no_warning(caplog):
     async def main():
-        async with founder("a") as db, founder("b") as second:
-            await db.put("k", "early")
-            if is_absent:
-                await second.close()
-                await asyncio.sleep(2)
-            async with founder("c") as late:
-                await late.put("k", "late")
+        first, second = (aegis.open(node_id=name, peers=["a", "b"]) for name in "ab")
+        async with first, second:
+            await first.put("k", "v")
+            await asyncio.sleep(5)
 
     run(main())
 
-    warnings = [each.message for each in caplog.records if each.levelname == "WARNING"]
-    assert sum("having reached b." in text and "wait_for_all_founders" in text for text in warnings) == is_absent
+    assert "until it has reached" not in caplog.text
 
 
-def test_file_sets_the_flag_and_the_environment_overrides_it(tmp_path):
-    (file := tmp_path / "aegis.toml").write_text("[raft]\nwait_for_all_founders = true\n")
-    environment = {"AEGIS_RAFT__WAIT_FOR_ALL_FOUNDERS": "false"}
+def test_raft_node_names_the_missing_founder():
+    async def main():
+        network = MemoryNetwork()
+        a, b = (aegis.RaftNode(aegis.RaftConfig(name, list("abc")), transport=network) for name in "ab")
+        async with a, b:
+            with pytest.raises(aegis.Unavailable, match="until it has reached c:"):
+                await a.wait_leader(timeout=60)
+            with pytest.raises(aegis.NotLeader) as refusal:
+                await a.propose(Put("k", "v"))
+            assert "until it has reached c:" in refusal.value.__notes__[0]
 
-    assert load_config(file, environment={}).raft.wait_for_all_founders is True
-    assert load_config(file, environment=environment).raft.wait_for_all_founders is False
+    run(main())
+
+
+def test_setting_that_asks_not_to_wait_is_refused_only_on_an_empty_directory(tmp_path):
+    def founder(name, **options):
+        return aegis.open(tmp_path / name, node_id=name, peers=["a", "b"], **options)
+
+    async def main():
+        with pytest.raises(aegis.ConfigError, match="wait_for_all_founders = false"):
+            await founder("a", wait_for_all_founders=False).start()
+        assert not (tmp_path / "a").exists()
+
+        async with founder("a", wait_for_all_founders=True) as db, founder("b"):
+            await db.put("k", "v", consistency="all")
+        async with founder("a", wait_for_all_founders=False) as db, founder("b"):
+            assert (await db.get("k")).value == b"v"
+
+    run(main())

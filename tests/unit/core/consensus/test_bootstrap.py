@@ -12,12 +12,12 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import NOTHING, EntryId, HardState, Kind, RecoveredGroup, make_entry
 
-ABORT_AFTER_MS = 1000.0
+LISTENING_MS = 1000.0
 FIRST = EntryId(1, 1)
 
 
 def new_guard() -> Bootstrap:
-    return Bootstrap(("b", "c"), ABORT_AFTER_MS)
+    return Bootstrap(("b", "c"))
 
 
 def initial_voter(guard: Bootstrap) -> Raft:
@@ -53,15 +53,15 @@ def test_bootstrap_is_allowed_once_all_peers_report_empty_logs() -> None:
     assert guard.refusal == ""
 
 
-def test_bootstrap_stops_waiting_for_unreachable_peers_after_timeout() -> None:
+def test_bootstrap_waits_for_an_unreachable_peer_without_a_limit() -> None:
     guard = new_guard()
     guard.record_peer_log("b", False)
 
-    assert not guard.may_bootstrap(ABORT_AFTER_MS - 1.0)
-    assert guard.may_bootstrap(ABORT_AFTER_MS)
+    assert not guard.may_bootstrap(1e12)
+    assert guard.missing_voters == ["c"]
 
 
-@pytest.mark.parametrize("now_ms", [0.0, ABORT_AFTER_MS, 1e9])
+@pytest.mark.parametrize("now_ms", [0.0, LISTENING_MS, 1e9])
 def test_one_peer_with_entries_blocks_bootstrap_permanently(now_ms: float) -> None:
     guard = new_guard()
     guard.record_peer_log("b", False)
@@ -70,16 +70,6 @@ def test_one_peer_with_entries_blocks_bootstrap_permanently(now_ms: float) -> No
 
     assert not guard.may_bootstrap(now_ms)
     assert "c already had entries of this cluster" in guard.refusal
-
-
-def test_peer_reporting_entries_after_timeout_still_blocks_bootstrap() -> None:
-    guard = new_guard()
-    guard.record_peer_log("b", False)
-    assert guard.may_bootstrap(ABORT_AFTER_MS)
-
-    guard.record_peer_log("c", True)
-
-    assert not guard.may_bootstrap(ABORT_AFTER_MS)
 
 
 def test_bootstrap_uses_only_first_report_of_each_peer() -> None:
@@ -180,7 +170,7 @@ def test_unlisted_peer_with_entries_blocks_bootstrap() -> None:
     guard.record_peer_log("b", False)
     guard.record_peer_log("c", False)
 
-    assert not guard.may_bootstrap(ABORT_AFTER_MS)
+    assert not guard.may_bootstrap(LISTENING_MS)
 
 
 # --- bootstrap without peers ------------------------------------------------------------------------------------------
@@ -206,22 +196,22 @@ def pass_time(raft: Raft, *, until_ms: float, since_ms: float = 0.0) -> None:
 
 
 def test_single_node_bootstrap_waits_for_peers_before_leading() -> None:
-    raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
+    raft = lone(Bootstrap((), listens_until_ms=LISTENING_MS))
 
-    pass_time(raft, until_ms=ABORT_AFTER_MS)
+    pass_time(raft, until_ms=LISTENING_MS)
     before = raft.log.last_index
-    pass_time(raft, until_ms=2 * ABORT_AFTER_MS, since_ms=ABORT_AFTER_MS)
+    pass_time(raft, until_ms=2 * LISTENING_MS, since_ms=LISTENING_MS)
 
     assert before == 0  # members of an earlier cluster began with another first entry
     assert raft.is_leader
 
 
 def test_single_node_joins_existing_cluster_instead_of_bootstrapping() -> None:
-    guard = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
+    guard = Bootstrap((), listens_until_ms=LISTENING_MS)
     raft = lone(guard)
 
     guard.record_peer_log("b", True)
-    pass_time(raft, until_ms=5 * ABORT_AFTER_MS)
+    pass_time(raft, until_ms=5 * LISTENING_MS)
     assert (raft.role, raft.log.last_index) == ("follower", 0)
 
     first = make_entry(1, 1, 1, Kind.CONFIGURATION, make_configuration("abc").encode(), count=0, stamp=1)
@@ -230,10 +220,10 @@ def test_single_node_joins_existing_cluster_instead_of_bootstrapping() -> None:
 
 
 def test_stalled_time_does_not_count_towards_bootstrap_wait() -> None:
-    raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
+    raft = lone(Bootstrap((), listens_until_ms=LISTENING_MS))
 
     raft.tick(0.0)
-    raft.tick(10 * ABORT_AFTER_MS)
+    raft.tick(10 * LISTENING_MS)
 
     assert raft.log.last_index == 0
 

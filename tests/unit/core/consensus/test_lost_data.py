@@ -1,11 +1,10 @@
 """Tests of a replica that has lost an entry, or may have lost its directory."""
 
-from math import inf
 from random import Random
 
 import pytest
 
-from aegis_replication._core.consensus.bootstrap import UNCHECKED_VOTE, Bootstrap
+from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._core.consensus.messages import EntryFound, VoteReply
@@ -29,7 +28,7 @@ def new_replica(founding):
 
 @pytest.mark.parametrize(("last", "granted"), [((2, 4), False), ((2, 5), True)])
 def test_new_directory_votes_only_for_a_log_with_the_newest_reported_configuration(last, granted):
-    founding = Bootstrap("bc", inf)
+    founding = Bootstrap("bc")
     founding.record_peer_log("b", True)
     founding.record_peer_log("c", True, EntryId(2, 5))
     raft = new_replica(founding)
@@ -46,15 +45,3 @@ def test_damage_is_reported_until_the_intact_copy_is_durable():
 
     settle(raft)
     assert raft.repair.describe() == ""
-
-
-def test_new_directory_warns_once_if_it_votes_without_having_reached_all_founders():
-    founding = Bootstrap("bc", 0.0)
-    founding.record_peer_log("b", True)
-    raft = new_replica(founding)
-
-    raft.step("b", request_vote(3))
-    raft.step("b", request_vote(3))
-
-    (warning,) = [change.why for change in raft.take_output().changes if change.is_alarming]
-    assert warning.startswith(f"{UNCHECKED_VOTE} c.")

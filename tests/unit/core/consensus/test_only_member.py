@@ -54,7 +54,7 @@ def test_new_only_member_leads_as_soon_as_it_has_listened_for_an_earlier_cluster
         bootstrap=make_configuration("a"),
         random=Random(1),
         now_ms=0.0,
-        founding=Bootstrap((), 100.0, is_alone=True),
+        founding=Bootstrap((), listens_until_ms=100.0),
     )
 
     assert [leads_at(raft, now_ms) for now_ms in (0.0, 99.0, 100.0)] == [False, False, True]
