@@ -8,6 +8,7 @@ from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.run import VerifyPlan, verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
+from tests.support.waiting import start_all
 
 
 @pytest.mark.usefixtures("small_segments")
@@ -19,7 +20,9 @@ def test_crdt_updates_on_a_minority_node_persist_and_propagate(cluster_of, capfd
         return out.strip()
 
     cluster, large = cluster_of(), "x" * 100_000
-    cluster.nodes["n3"].start()
+    start_all(cluster)
+    cluster.nodes["n1"].kill()
+    cluster.nodes["n2"].kill()
     assert crdt("inc", "visits", "5") == "5"
     for words in (
         "add cart tea",

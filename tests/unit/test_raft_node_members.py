@@ -206,7 +206,7 @@ def test_join_without_a_peer_address_names_an_argument_that_works() -> None:
     with pytest.raises(ConfigError, match="give peer_listen='host:port'"):
         RaftNode(RaftConfig(4), join=NOBODY)
 
-    RaftNode(RaftConfig(4), join=NOBODY, peer_listen="127.0.0.1:0")
+    RaftNode(RaftConfig(4), "memory", join=NOBODY, peer_listen="127.0.0.1:0")
 
 
 async def test_errors_say_that_peers_without_addresses_are_sought_in_this_process() -> None:

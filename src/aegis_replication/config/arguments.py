@@ -66,7 +66,7 @@ def config_from_arguments(
     raft = RaftConfig(config.node_id, peers, **_raft_options(in_file, options or {}))
     config = _with_raft_settings(config, raft)
     if not has_ports:
-        config = _with_peers(config, raft.addresses if peers else {raft.node_id: config.node.peer_advertise}, raft)
+        config = _with_peers(config, raft.addresses, raft) if peers else _without_peers(config, raft)
     if any(config.peers.values()) and not config.node.listen:
         raise ConfigError(
             "listen is required if peers have network addresses: give the 'host:port' at which this node accepts "
@@ -80,10 +80,10 @@ def config_from_raft(raft: RaftConfig, arguments: Arguments, *, joins: bool = Fa
     config = _with_arguments(NodeConfig(), {**arguments, "cluster.node_id": raft.node_id}, is_loaded=False)
     if config.cluster.join:  # a restart must not wait for another node to say the cluster's name
         config = _with_stored_cluster(config)
-    addresses = raft.addresses
-    if not (addresses or raft.peers) and config.is_set("node.peer_listen"):
-        addresses = {raft.node_id: config.node.peer_advertise}
-    return _checked(_with_peers(_with_raft_settings(config, raft), addresses, raft), joins=joins)
+    config = _with_raft_settings(config, raft)
+    if not (raft.addresses or raft.peers) and config.is_set("node.peer_listen"):
+        return _checked(_without_peers(config, raft), joins=joins)
+    return _checked(_with_peers(config, raft.addresses, raft), joins=joins)
 
 
 def start_warnings(config: NodeConfig) -> list[str]:
@@ -204,6 +204,17 @@ def _with_peers(config: NodeConfig, addresses: Mapping[str, str], raft: RaftConf
             )
         values["node.peer_listen"] = ""
     return _with_values(config, values)
+
+
+def _without_peers(config: NodeConfig, raft: RaftConfig) -> NodeConfig:
+    """Return `config` for a node that was given no peers. It is its own only peer, and so may found a cluster.
+
+    A node with a directory and a peer port may not: it can belong to a grown cluster, and have lost its volume.
+    """
+    config = _with_peers(config, {raft.node_id: config.node.peer_advertise}, raft)
+    if config.peer_listen and directory_of(config.node.data):
+        return _with_values(config, {"cluster.peers": (), "node.peer_listen": config.peer_listen})
+    return config
 
 
 # --- validation

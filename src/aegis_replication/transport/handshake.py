@@ -23,7 +23,7 @@ from aegis_replication.transport.reporting import quoted
 
 HANDSHAKE_SECONDS: Final = 5.0  # the handshake timeout
 REFUSAL_CHARACTERS_MAX: Final = 400
-_HELLO_HEADROOM_BYTES: Final = 64  # of a handshake: the numbers in it rise
+_HELLO_HEADROOM_BYTES: Final = 256  # of a handshake: its numbers rise, and it may gain superseded origins
 
 _HELLO_PREFIX: Final = bytes([HELLO]) + MAGIC
 

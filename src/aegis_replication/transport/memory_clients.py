@@ -34,6 +34,7 @@ class MemoryClientPort:
         self._handler: ClientHandler | None = None
         self._connections: dict[int, MemoryClientConnection] = {}
         self._connection_numbers = itertools.count(1)
+        self._closed_reason = ""
 
     @property
     def _has_clients(self) -> bool:
@@ -45,9 +46,11 @@ class MemoryClientPort:
         self._handler = handler
 
     async def connect(self, hello: Hello, *, on_replies: OnReplies, on_lost: OnLost) -> "MemoryClientConnection":
-        """Connect a client. Raises Unavailable when the node isn't running, and Refused when it refuses the client."""
+        """Connect a client. Raises Unavailable while the node serves nobody, and Refused if it refuses this client."""
         if self._handler is None:
             raise Unavailable(f"{self.own.node} isn't running: start it first")
+        if self._closed_reason:
+            raise Unavailable(self._closed_reason)
         if reason := client_mismatch(self.own, hello, ""):
             raise Refused(reason)
         number = next(self._connection_numbers)
@@ -78,6 +81,14 @@ class MemoryClientPort:
         """Announce shards in later handshakes, and close all connections, whose clients expect a single group."""
         self.own = with_shards(self.own)
         self._close_connections(f"{self.own.node} has become sharded")
+
+    def turn_away(self, reason: str) -> None:
+        """Close all connections, and tell new clients `reason`; "" admits them again."""
+        self._closed_reason = reason
+        if reason:
+            for number in [*self._connections]:
+                self._connections[number].lose(reason)
+                self.on_closed(number)
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""

@@ -22,15 +22,18 @@ async def test_client_port_tells_a_misdirected_peer_the_peer_address():
     listen, peer = addresses(2)
     hello = wire.Hello("peer", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster="aegis", node="n2")
 
-    async with aegis.open(listen=listen, peer_listen=peer):
+    async with aegis.open("memory", listen=listen, peer_listen=peer):
         with pytest.raises(Refused, match=f"peers connect to {peer}"):
             await connect_tcp(listen, hello, timeout=60, on_replies=print, on_lost=print)
 
 
-@pytest.mark.parametrize("argument", ["listen", "peer_listen"])
+@pytest.mark.parametrize("argument", ["listen", "peers"])
 async def test_port_in_use_leaves_no_new_directory(argument, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(ConfigError, match="cannot listen there"):
-        await aegis.open(tmp_path / "new", **{argument: f"127.0.0.1:{taken.getsockname()[1]}"}).start()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        db = aegis.open(tmp_path / "new", **{argument: address if argument == "listen" else {"n1": address}})
+        with pytest.raises(ConfigError, match="cannot listen there"):
+            await db.start()
 
     assert not (tmp_path / "new").exists()
 
@@ -41,7 +44,10 @@ async def test_join_returns_as_a_voter_with_ports_that_the_system_chose(monkeypa
     listen, peer = addresses(2)
     ports = {"listen": "127.0.0.1:0", "peer_listen": "127.0.0.1:0"}
 
-    async with aegis.open(listen=listen, peer_listen=peer), aegis.open(node_id="n2", join=listen, **ports) as joined:
+    async with (
+        aegis.open("memory", listen=listen, peer_listen=peer),
+        aegis.open("memory", node_id="n2", join=listen, **ports) as joined,
+    ):
         configuration = joined.node.replica().raft.configuration
 
         assert "n2" in configuration.voters
@@ -54,9 +60,9 @@ async def test_join_waits_for_the_promotion(monkeypatch, caplog):
     listen, peer = addresses(2)
     monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
     monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 60)
-    second = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
+    second = aegis.open("memory", node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
 
-    async with aegis.open(listen=listen, peer_listen=peer, timeout=60) as first:
+    async with aegis.open("memory", listen=listen, peer_listen=peer, timeout=60) as first:
         starting = asyncio.create_task(second.start())
         while "node=n2: joined" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
@@ -71,9 +77,11 @@ async def test_join_returns_as_a_usable_learner_if_the_promotion_is_late(monkeyp
     listen, peer = addresses(2)
     monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
     monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 0)
-    second = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0", timeout=60)
+    second = aegis.open(
+        "memory", node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0", timeout=60
+    )
 
-    async with aegis.open(listen=listen, peer_listen=peer), asyncio.timeout(60), second:
+    async with aegis.open("memory", listen=listen, peer_listen=peer), asyncio.timeout(60), second:
         assert await second.increment("n") == 1
         assert [row.role for row in (await second.members()).members] == ["voter", "joining"]
         assert "node=n2: still a learner" in caplog.text
@@ -93,7 +101,7 @@ async def test_directory_named_memory_keeps_its_data_and_cluster_name(path, tmp_
 async def test_probes_are_answered_while_waiting_for_the_cluster(caplog):
     pytest.importorskip("h11", reason="the extra http is not installed")
     absent, http = addresses(2)
-    db = aegis.open(node_id="n2", join=absent, http=http, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
+    db = aegis.open("memory", node_id="n2", join=absent, http=http, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
     starting = asyncio.create_task(db.start())
     while "waiting for the cluster" not in caplog.text:  # noqa: ASYNC110
         await asyncio.sleep(0.005)
@@ -120,6 +128,9 @@ async def test_peers_argument_overrides_the_stored_peer_address(tmp_path):
 
 async def test_peer_address_from_an_argument_is_not_stored(tmp_path):
     config = aegis.load_config(environment={})
+    async with aegis.open(tmp_path) as db:
+        await db.put("k", "v")
+
     async with aegis.open(tmp_path, config=config, peer_listen="127.0.0.1:0"):
         assert not (tmp_path / "peer-address").exists()
 

@@ -85,7 +85,7 @@ async def test_cluster_within_one_process_refuses_a_remote_node(nodes):
 
 async def test_node_with_a_state_machine_cannot_join_a_sharded_cluster(nodes):
     first, second = nodes
-    async with aegis.open(**first | {"path": None}, shards=1):
+    async with aegis.open(**first | {"path": "memory"}, shards=1):
         with pytest.raises(aegis.ConfigError, match="the cluster 'aegis' has shards: join it with open"):
             await aegis.open(**second, state_machine=Tally).start()
 
@@ -109,7 +109,7 @@ async def test_start_raises_the_failure_of_a_node_that_is_joining(nodes, monkeyp
         node.abort(MemoryError("no memory"))
 
     monkeypatch.setattr(joining, "_ask_to_join", fail)
-    first, second = (each | {"path": None} for each in nodes)
+    first, second = (each | {"path": "memory"} for each in nodes)
     async with aegis.open(**first):
         with pytest.raises(aegis.NodeFailed, match="no memory"):
             await aegis.open(**second).start()

@@ -17,6 +17,7 @@ from aegis_replication.storage.directory import (
     LOG_NAME,
     MACHINES_NAME,
     QUARANTINE_DIRECTORY_PREFIX,
+    SECOND_CLUSTER_NAME,
     SNAPSHOTS_NAME,
     SQLITE_VERSION_NAME,
 )
@@ -31,6 +32,7 @@ _NODE_NAMES: Final = frozenset(
         STORE_NAME,
         EXPORTS_NAME,
         MACHINES_NAME,
+        SECOND_CLUSTER_NAME,
         SQLITE_VERSION_NAME,
         remembered.FILE_NAME,
     )

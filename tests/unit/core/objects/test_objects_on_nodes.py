@@ -38,6 +38,8 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 async def test_object_log_does_not_affect_node_status_or_leadership():
     async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="unstarted", timeout=HUNG) as db:
         node = db.node
+        for peer in "n2", "n3":  # they have answered once, and left before an election
+            node.engine.bootstrap_guard.record_peer_log(peer, False)
         before = node.engine.peer_info
 
         await db.crdt("visits", PNCounter).increment()
