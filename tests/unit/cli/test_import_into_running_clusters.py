@@ -154,7 +154,7 @@ def test_cluster_is_the_same_after_it_has_enabled_shards(aegis, db, save):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "said"), [("staging", "target is orders"), ("orders", "recovered orders")])
-def test_backup_of_another_cluster_is_imported_with_a_warning(aegis, db, tmp_path, name, said):
+def test_backup_of_another_cluster_is_imported_into_an_empty_one(aegis, db, tmp_path, name, said):
     with sync.open(cluster=name, timeout=60) as other:
         other.put("k", "v")
         other.backup(tmp_path / "b")
@@ -162,6 +162,36 @@ def test_backup_of_another_cluster_is_imported_with_a_warning(aegis, db, tmp_pat
     for ran in (aegis("import", str(tmp_path / "b"), *options) for options in (["--dry-run"], [])):
         assert (ran.code, "from another cluster" in ran.err, said in ran.err) == (exit_codes.OK, True, True)
     assert db.get("k").value == b"v"
+
+
+@pytest.mark.parametrize("held", ["key", "object"])
+def test_backup_of_another_cluster_needs_a_flag_if_the_target_holds_data(aegis, db, tmp_path, held):
+    with sync.open(cluster="staging", timeout=60) as other:
+        other.put("k", "test")
+        other.backup(backup := str(tmp_path / "b"))
+    if held == "key":
+        db.put("own", "")
+    else:
+        db.crdt("visits", "GCounter").increment()
+
+    assert "will need --other-cluster" in aegis("import", backup, "--dry-run").err
+    refused = aegis("import", backup)
+    assert (refused.code, "add --other-cluster" in refused.err, db.get("k")) == (exit_codes.USAGE, True, None)
+    assert aegis("import", backup, "--other-cluster").code == exit_codes.OK
+    assert db.get("k").value == b"test"
+
+
+def test_restored_cluster_accepts_only_the_backups_that_precede_its_restore(aegis, tmp_path):
+    with sync.open(cluster="staging", timeout=60) as source:
+        source.put("k", "v")
+        source.backup(tmp_path / "before")
+        sync.restore(tmp_path / "before", tmp_path / "copy", cluster="copy")
+        with sync.open(tmp_path / "copy", listen=(address := f"127.0.0.1:{free_ports(1)[0]}"), timeout=60):
+            source.backup(tmp_path / "after")
+
+            codes = [aegis("import", str(tmp_path / name), "--endpoints", address).code for name in ("before", "after")]
+
+    assert codes == [exit_codes.OK, exit_codes.USAGE]
 
 
 # --- expiry ---
