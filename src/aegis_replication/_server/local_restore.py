@@ -25,6 +25,7 @@ async def restore(
     shards: ShardCount | Sharding | None = None,
     strategy: Strategy | None = None,
     same_cluster: bool = False,
+    ignore_clock: bool = False,
 ) -> Restored:
     """Create a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
 
@@ -38,6 +39,9 @@ async def restore(
 
     `shards` or `strategy` turns a backup without shards into a sharded cluster. The shards can be spread over
     several initial voters: make the same call for each of `nodes`, and open them with each other as `peers`.
+
+    Raises InvalidArgument if this machine's clock is over a minute before the backup's time. If it is the backup's
+    time that is wrong, pass `ignore_clock=True`.
 
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged. A cancellation takes effect after the restore has ended.
@@ -54,5 +58,6 @@ async def restore(
         shards=shards,
         strategy=strategy,
         same_cluster=same_cluster,
+        ignore_clock=ignore_clock,
     )
     return await in_thread(restoring)

@@ -146,6 +146,7 @@ def restore(
     shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] | None = None,
     same_cluster: Flag = False,
+    ignore_clock: Flag = False,
     format: Format = FORMAT,
 ) -> None:
     """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
@@ -171,6 +172,8 @@ def restore(
         Shard a backup without shards by hash or by key range. --shards then defaults to auto.
     same_cluster
         Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
+    ignore_clock
+        Accept a backup whose time is in the future, because the machine that took it had a wrong clock.
     """
     if not (stream := piped_backup(file)) and file.is_dir():
         raise InvalidArgument(f"{file} is a directory: give a backup file written by `aegis backup`")
@@ -187,6 +190,7 @@ def restore(
             shards=shards,
             strategy=strategy,
             same_cluster=same_cluster,
+            ignore_clock=ignore_clock,
             stream=stream,
             on_progress=progress_callback(shown, "restoring, pieces"),
         )

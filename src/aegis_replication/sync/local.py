@@ -167,6 +167,7 @@ def restore(
     shards: ShardCount | Sharding | None = None,
     strategy: Strategy | None = None,
     same_cluster: bool = False,
+    ignore_clock: bool = False,
 ) -> Restored:
     """Create a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
 
@@ -181,6 +182,9 @@ def restore(
     `shards` or `strategy` turns a backup without shards into a sharded cluster. The shards can be spread over
     several initial voters: make the same call for each of `nodes`, and open them with each other as `peers`.
 
+    Raises InvalidArgument if this machine's clock is over a minute before the backup's time. If it is the backup's
+    time that is wrong, pass `ignore_clock=True`.
+
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
@@ -194,5 +198,6 @@ def restore(
             shards=shards,
             strategy=strategy,
             same_cluster=same_cluster,
+            ignore_clock=ignore_clock,
         )
     )

@@ -25,7 +25,16 @@ def test_backup_replaces_an_earlier_one_and_is_restored_from_a_file_and_a_stream
 
     sync.restore(backup, tmp_path / "file", cluster="new")
     chunks = [backup.read_bytes()[:3], backup.read_bytes()[3:20], backup.read_bytes()[20:]]
-    restore("-", tmp_path / "stream", cluster="new", node="n1", now_ms=0, random=random.Random(1), stream=chunks)
+    restore(
+        "-",
+        tmp_path / "stream",
+        cluster="new",
+        node="n1",
+        now_ms=1,
+        ignore_clock=True,
+        random=random.Random(1),
+        stream=chunks,
+    )
 
     for name in ("file", "stream"):
         with sync.open(tmp_path / name, cluster="new") as db:

@@ -60,7 +60,7 @@ def test_inspect_prints_a_readable_backup_time(aegis, backup):
 
 
 def test_inspect_reports_the_source_of_a_restored_directory(aegis, backup, tmp_path):
-    restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, random=Random(1))
+    restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, ignore_clock=True, random=Random(1))
 
     ran = aegis("snapshot", "inspect", str(tmp_path / "m1"), "-o", "json")
 
@@ -79,7 +79,7 @@ def test_inspect_reports_where_a_backup_is_damaged(aegis, backup, tmp_path):
 
 
 def test_recover_rejects_missing_duplicate_and_single_voter_directories(aegis, backup, tmp_path):
-    restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, random=Random(1))
+    restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, ignore_clock=True, random=Random(1))
 
     nothing = aegis("cluster", "recover", "--unsafe")
     two = aegis("cluster", "recover", str(tmp_path / "m1"), str(tmp_path / "m1"), "--unsafe")

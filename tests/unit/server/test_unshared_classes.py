@@ -58,6 +58,8 @@ async def test_restore_notes_the_class(tmp_path):
         await db.machine(Tally).add()
         await db.backup(tmp_path / "backup")
 
-    restore(tmp_path / "backup", tmp_path / "copy", cluster="copy", node="n1", now_ms=1, random=Random(1))
+    restore(
+        tmp_path / "backup", tmp_path / "copy", cluster="copy", node="n1", now_ms=1, ignore_clock=True, random=Random(1)
+    )
 
     assert class_of(tmp_path / "copy") == "Tally"

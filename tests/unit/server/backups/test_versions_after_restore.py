@@ -147,21 +147,20 @@ def test_recovery_reuses_no_version_when_the_catalog_missed_a_split(tmp_path):
 
 
 @pytest.mark.long
-def test_restore_with_a_slow_clock_warns_and_never_lowers_versions(tmp_path, wall_clock, caplog):
+def test_restored_cluster_with_a_slow_clock_repeats_no_lost_version(tmp_path, wall_clock):
     async def main():
         async with aegis.open() as db:
             await db.backup(tmp_path / "plain")
         await restore(tmp_path / "plain", tmp_path, "r1")
         async with started(tmp_path, "r1") as db:
-            kept = await write(db)
+            await write(db)
             await db.backup(tmp_path / "lifted")
-        assert "versions may repeat" not in caplog.text
-
-        wall_clock.epoch -= 3600
+            lost = await write(db)
         await restore(tmp_path / "lifted", tmp_path, "r2")
 
+        wall_clock.epoch -= 3600
+
         async with started(tmp_path, "r2") as db:
-            assert min(await write(db)) > max(kept)
-        assert "versions may repeat" in caplog.text
+            assert min(await write(db)) > max(lost)
 
     run(main())

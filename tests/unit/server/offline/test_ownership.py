@@ -64,7 +64,15 @@ def test_recovery_quarantine_and_restore_keep_the_owner(tmp_path):
 
     shutil.rmtree(directory)
     directory.mkdir()
-    restore(tmp_path / "backup", give_away(directory), cluster="new", node="n1", now_ms=1, random=Random(1))
+    restore(
+        tmp_path / "backup",
+        give_away(directory),
+        cluster="new",
+        node="n1",
+        now_ms=1,
+        ignore_clock=True,
+        random=Random(1),
+    )
     assert not_owned(directory) == []
 
 
@@ -135,7 +143,15 @@ def test_restore_into_a_missing_directory_gives_it_the_owner_of_its_parent(tmp_p
     (home := tmp_path / "home").mkdir()
     (give_away(home) / "log").touch()
 
-    restore(tmp_path / "backup", f"{home}/new/data/", cluster="new", node="n1", now_ms=1, random=Random(1))
+    restore(
+        tmp_path / "backup",
+        f"{home}/new/data/",
+        cluster="new",
+        node="n1",
+        now_ms=1,
+        ignore_clock=True,
+        random=Random(1),
+    )
 
     assert not_owned(home) == ["log"]
     assert not_owned(home / "new") == []
