@@ -145,7 +145,7 @@ CONTROLS = {
     "recorded_kind_is_not_flushed": Search(
         [
             instead(machine_files, "sync_descriptor", lambda descriptor: None),
-            instead(machine_files, "_read_kind", _read_zeros_as_kind),
+            instead(machine_files, "read_kind", _read_zeros_as_kind),
         ],
         birth="found",
         procedures="join_two",

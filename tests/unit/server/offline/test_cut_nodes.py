@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import shutil
+import stat
 
 import pytest
 
@@ -15,10 +17,10 @@ from tests.support.storage_engines import Add, Count, SqliteTally, Tally
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 
-def damage_entry(data, index, *, header=True):
+def damage_entry(data, index, *, header=True, kind="commands"):
     """Destroy the record of an entry, or only the beginning of its payload."""
     with Inspection(data) as inspection:
-        record = [each for each in inspection.records() if each.kind == "commands" and each.index == index][-1]
+        record = [each for each in inspection.records() if each.kind == kind and each.index == index][-1]
     segment, offset = map(int, record.position.split(":"))
     with (data / f"log/{segment:010}.wal").open("r+b") as file:
         file.seek(offset if header else offset + 84)
@@ -73,7 +75,7 @@ async def test_sole_node_with_a_damaged_payload_names_the_cut(tmp_path):
 
 @pytest.mark.parametrize(
     ("engine", "has_snapshot", "files", "lost"),
-    [(Tally, True, "rebuilt", 2), (SqliteTally, False, "rebuilt", 2), (SqliteTally, True, "kept", 0)],
+    [(Tally, True, "rebuilt", 2), (SqliteTally, False, "kept", 0), (SqliteTally, True, "kept", 0)],
 )
 @variants.quick("SqliteTally-True-kept-0")
 async def test_cut_engine_and_a_new_member_have_the_same_state(engine, has_snapshot, files, lost, tmp_path, capfd):
@@ -98,3 +100,78 @@ async def test_cut_engine_and_a_new_member_have_the_same_state(engine, has_snaps
         assert await db.call(Add()) == total - lost + 1
         await db.transfer_leader(await cluster.add_node())
         assert await db.call(Add()) == total - lost + 2
+
+
+async def write_tally_and_cut(data, capfd):
+    """Add five times, and cut the last two additions off the log."""
+    async with aegis.open(data, state_machine=SqliteTally, timeout=60) as db:
+        for _ in range(5):
+            await db.call(Add())
+        last = db.node.replica().applied
+    damage_entry(data, last - 1)
+    await cut(data, capfd, "--unsafe", "--yes")
+
+
+async def test_cut_log_rebuilds_an_engine_whose_files_are_lost_too(tmp_path, capfd):
+    await write_tally_and_cut(tmp_path, capfd)
+
+    shutil.rmtree(tmp_path / "machines/1")
+
+    async with aegis.open(tmp_path, state_machine=SqliteTally, timeout=60) as db:
+        assert await db.query(Count()) == 3
+
+
+async def test_cut_log_is_not_replayed_once_the_engine_has_continued_from_its_files(tmp_path, capfd):
+    await write_tally_and_cut(tmp_path, capfd)
+    async with aegis.open(tmp_path, state_machine=SqliteTally, timeout=60) as db:
+        assert await db.call(Add()) == 6
+        while db.node.replica().snapshots.is_saving:
+            await db.query(Count())
+
+    shutil.rmtree(tmp_path / "machines/1")
+
+    with pytest.raises(aegis.AegisError, match="an older or empty state"):
+        async with aegis.open(tmp_path, state_machine=SqliteTally, timeout=60) as db:
+            await db.query(Count())
+
+
+async def lose_the_entry_with_the_users(data):
+    """Add the first user, destroy that entry, and return the rules that were in force."""
+    async with aegis.open(data, timeout=60) as db:
+        await db.put("a", "")
+        await db.add_user("root", "admin")
+        index = db.node.replica().raft.configuration_index
+        rules = db.node.replica().raft.configuration.access
+        await db.put("b", "")
+    damage_entry(data, index, kind="configuration")
+    return rules
+
+
+async def test_cut_keeps_the_users_whose_entry_is_lost(tmp_path, capfd):
+    rules = await lose_the_entry_with_the_users(tmp_path)
+
+    assert (await cut(tmp_path, capfd, "--unsafe", "--yes"))["has_users"]
+
+    async with aegis.open(tmp_path, timeout=60) as db:
+        assert db.node.replica().raft.configuration.access == rules
+
+
+async def test_cut_refuses_if_the_second_copy_of_the_users_is_damaged_too(tmp_path, capfd):
+    await lose_the_entry_with_the_users(tmp_path)
+    (tmp_path / "log/users").write_bytes(b"damaged")
+
+    assert await asyncio.to_thread(main, ["cluster", "recover", str(tmp_path), "--cut-log", "--unsafe", "--yes"])
+
+    assert "may lose its users" in capfd.readouterr().err
+    assert not [*tmp_path.glob("set-aside*")]
+
+
+@pytest.mark.posix("checks file modes")
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+async def test_other_users_cannot_enter_the_directory_of_machines(is_of_earlier_release, tmp_path):
+    if is_of_earlier_release:
+        async with aegis.open(tmp_path, state_machine=SqliteTally, timeout=60):
+            (tmp_path / "machines").chmod(0o755)
+
+    async with aegis.open(tmp_path, state_machine=SqliteTally, timeout=60):
+        assert not (tmp_path / "machines").stat().st_mode & stat.S_IRWXO
