@@ -83,7 +83,7 @@ async def test_bad_requests_are_refused_with_their_reason(etcd):
         assert (await call("Txn", **nested(TXN_DEPTH_MAX)))["succeeded"]
         assert "too many operations" in (await call("Txn", **nested(TXN_DEPTH_MAX + 1)))["message"]
         for size in (2**20 + 1, 1600 * 1024, 2400 * 1024):
-            assert "large" in (await call("Put", key=b"k", value=bytes(size)))["message"]
+            assert (await call("Put", key=b"k", value=bytes(size)))["message"] == statuses.REQUEST_TOO_LARGE.text
     with pytest.raises(grpc.RpcError, match="nested too deeply"):
         await etcd.stub("Txn")(deep)
     with pytest.raises(grpc.RpcError, match=r"(?s)UNIMPLEMENTED.*aegis backup"):
@@ -100,7 +100,7 @@ async def test_gzip_request_is_decompressed_by_the_gateway_within_the_size_limit
     await put(pb.PutRequest(key=b"k", value=bytes(100_000)))
 
     assert (await etcd.stub("Range")(pb.RangeRequest(key=b"k"))).kvs[0].value == bytes(100_000)
-    with pytest.raises(grpc.RpcError, match=f"(?s)RESOURCE_EXHAUSTED.*{statuses.MESSAGE_TOO_LARGE.text}"):
+    with pytest.raises(grpc.RpcError, match=f"(?s)INVALID_ARGUMENT.*{statuses.REQUEST_TOO_LARGE.text}"):
         await put(pb.PutRequest(key=b"k", value=bytes(3 * 2**20)))
     with pytest.raises(grpc.RpcError, match="malformed"):
         await etcd.channel.unary_unary("/etcdserverpb.KV/Put")(gzip.compress(b"\n\1k")[:-1])

@@ -8,6 +8,7 @@ from grpc import StatusCode
 
 from aegis_replication._gateway import kv, leases, locks, members, statuses, watches
 from aegis_replication._gateway.backend import Backend, BackendPool
+from aegis_replication._gateway.budget import Budget, Share
 from aegis_replication._gateway.schema import PACKAGE, Proto, Stream, pb
 from aegis_replication._gateway.statuses import EtcdError, Status, status_of
 from aegis_replication.errors import AegisError
@@ -26,13 +27,14 @@ _CONCURRENCY_PACKAGES: Final = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 
 
 class Method(NamedTuple):
-    """A method of the API. `serve` takes a request, or a Stream if the method `is_stream`."""
+    """A method of the API. `serve` takes a Backend, and a request, or a Stream if the method `is_stream`."""
 
     name: str  # in gRPC, without the package
     path: str  # in JSON, without the version
     request: Any
-    serve: Callable[[Backend, Any], Awaitable[Any]]
+    serve: Callable[..., Awaitable[Any]]
     is_stream: bool = False
+    returns_ranges: bool = False  # whether `serve` also takes the call's Share
 
     @property
     def package(self) -> str:
@@ -45,11 +47,12 @@ class Api:
 
     def __init__(self, backends: BackendPool, urls: Sequence[str]) -> None:
         self._backends, self._urls = backends, urls
+        self.budget = Budget()
         self.methods = (
-            Method("KV/Range", "kv/range", pb.RangeRequest, kv.get_range),
+            Method("KV/Range", "kv/range", pb.RangeRequest, kv.get_range, returns_ranges=True),
             Method("KV/Put", "kv/put", pb.PutRequest, kv.put),
-            Method("KV/DeleteRange", "kv/deleterange", pb.DeleteRangeRequest, kv.delete_range),
-            Method("KV/Txn", "kv/txn", pb.TxnRequest, kv.transact),
+            Method("KV/DeleteRange", "kv/deleterange", pb.DeleteRangeRequest, kv.delete_range, returns_ranges=True),
+            Method("KV/Txn", "kv/txn", pb.TxnRequest, kv.transact, returns_ranges=True),
             Method("KV/Compact", "kv/compaction", pb.CompactionRequest, kv.compact),
             Method("Watch/Watch", "watch", pb.WatchRequest, watches.watch, True),
             Method("Lease/LeaseGrant", "lease/grant", pb.LeaseGrantRequest, leases.grant),
@@ -73,11 +76,16 @@ class Api:
             Method("Election/Resign", "election/resign", pb.ResignRequest, locks.resign),
         )
 
-    async def call(self, method: Method, token: str, request: Proto) -> Proto:
-        """Serve a unary call with the rights of `token`. Raises AegisError."""
+    async def call(self, method: Method, token: str, request: Proto, share: Share) -> Proto:
+        """Serve a unary call with the rights of `token`. Raises AegisError.
+
+        `share` is a new one of `budget`. The caller releases it once the response is sent, or the call has failed.
+        """
         is_login = method.serve is _authenticate
         try:
             async with self._backends.use(request.password if is_login else token) as backend:
+                if method.returns_ranges:
+                    return await method.serve(backend, request, share)
                 return await method.serve(backend, request)
         except AegisError as error:
             status = status_of(error)

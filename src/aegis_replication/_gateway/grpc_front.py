@@ -3,7 +3,7 @@
 import asyncio
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
@@ -12,11 +12,12 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from aegis_replication._gateway.api import Api, Method, unimplemented_status
+from aegis_replication._gateway.budget import SMALL_BYTES, Share
 from aegis_replication._gateway.health import GRPC_HANDLERS
 from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
 from aegis_replication._gateway.schema import Proto, Stream
 from aegis_replication._gateway.security import token_of
-from aegis_replication._gateway.statuses import EtcdError, Status, invalid, status_of
+from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, Status, invalid, status_of
 from aegis_replication.errors import AegisError
 from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_target, socket_address
 from aegis_replication.transport.grpc.runtime import start_grpc
@@ -26,11 +27,13 @@ STREAMS_MAX: Final = 20_000
 """The streaming calls of one connection. Further ones are refused, so that they leave room for unary calls."""
 
 _CALLS_MAX: Final = 2 * STREAMS_MAX  # beyond HTTP/2's limit, clients queue their calls without an error
+# gRPC refuses a longer message unread, in its own words. Up to this size, `_parse` does it in etcd's.
+_RECEIVED_BYTES_MAX: Final = 8 * MESSAGE_BYTES_MAX
 _TOO_MANY_STREAMS: Final = Status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "aegis: this connection has too many streams: close some, or open another one"
 )
 _GRPC_SERVER_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", _RECEIVED_BYTES_MAX),
     ("grpc.max_concurrent_streams", _CALLS_MAX),
     # By default gRPC cancels calls if over 1,000 arrive at once, as they do when a client reconnects.
     ("grpc.server.max_pending_requests", _CALLS_MAX),
@@ -107,11 +110,20 @@ class GrpcFront(grpc.GenericRpcHandler):
 
     async def _serve_unary(self, method: Method, message: bytes, context: Any) -> Any:
         """Serve a unary call."""
-        try:
-            response = await self._api.call(method, self._caller_token(context), _parse(method, message))
-            return response.SerializeToString()
-        except AegisError as error:
-            await context.abort(*status_of(error))
+        with ExitStack() as until_sent:
+            until_sent.callback((share := Share(self._api.budget)).release)
+            try:
+                response = await self._api.call(method, self._caller_token(context), _parse(method, message), share)
+            except AegisError as error:
+                status = status_of(error)
+            else:
+                encoded = response.SerializeToString()
+                if len(encoded) > SMALL_BYTES and (connection := self._connections.get(context.peer())):
+                    share.hold_until_read(len(encoded), connection.abort)
+                    _call_when_sent(until_sent.pop_all().close)
+                return encoded
+        del message  # the exception of `abort` is in a cycle with this frame, and would keep an error that it replaces
+        await context.abort(*status)
 
     async def _serve_stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
         """Serve a streaming call."""
@@ -126,14 +138,17 @@ class GrpcFront(grpc.GenericRpcHandler):
             if self._stream_counts[peer] > STREAMS_MAX:
                 raise EtcdError(_TOO_MANY_STREAMS)
             await self._api.stream(method, self._caller_token(context), stream)
+            return
         except AegisError as error:
-            await context.abort(*status_of(error))
+            status = status_of(error)
         except ENDED:
-            pass
+            return
         finally:
             self._stream_counts[peer] -= 1
             if not self._stream_counts[peer]:
                 del self._stream_counts[peer]
+        del stream  # as in `_serve_unary`
+        await context.abort(*status)
 
     def _caller_token(self, context: Any) -> str:
         """Return the caller's token. Raises EtcdError for a connection that didn't come through the port."""
@@ -145,8 +160,17 @@ class GrpcFront(grpc.GenericRpcHandler):
         return token_of(shown, connection.transport, self._certificate_tokens)
 
 
+def _call_when_sent(callback: Callable[[], None]) -> None:
+    """In a unary handler: call `callback` when gRPC has sent the response, or the call has ended otherwise."""
+    call = asyncio.current_task()
+    assert call is not None, "gRPC runs each call in a task"
+    call.add_done_callback(lambda _: callback())
+
+
 def _parse(method: Method, message: bytes) -> Proto:
-    """Decode a request. Raises EtcdError if it is malformed, or too large after decompression."""
+    """Decode a request. Raises EtcdError if it is malformed, or too large before or after decompression."""
+    if len(message) > MESSAGE_BYTES_MAX:
+        raise EtcdError(REQUEST_TOO_LARGE)
     try:
         return method.request.FromString(decompress(message))
     except (DecodeError, zlib.error):

@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._gateway.api import Api, Method, unimplemented_status
+from aegis_replication._gateway.budget import SMALL_BYTES, Share
 from aegis_replication._gateway.health import PROBES, answer_probe
 from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
 from aegis_replication._gateway.members import VERSION
@@ -22,6 +23,7 @@ from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, St
 from aegis_replication.errors import AegisError
 
 _BODY_TIMEOUT_SECONDS: Final = 60.0
+_CHUNK_BYTES: Final = 256 * 1024
 _INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that lease renewals continue
 _formatters: Final = ThreadPool(4, "aegis-json")  # for larger responses; more threads would only compete for the GIL
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
@@ -107,8 +109,17 @@ class JsonFront:
                 text = await anext(split_objects(request.content.iter_any()), b"{}")
         except TimeoutError:
             raise EtcdError(invalid(f"aegis: the body didn't arrive within {_BODY_TIMEOUT_SECONDS:g} s")) from None
-        response = await self._api.call(method, token, parse_request(method.request, text))
-        return web.Response(body=await _response_to_json(response), headers=_JSON_HEADERS)
+        share = Share(self._api.budget)
+        try:
+            body = await _response_to_json(
+                await self._api.call(method, token, parse_request(method.request, text), share)
+            )
+            if len(body) <= SMALL_BYTES or request.transport is None:
+                return web.Response(body=body, headers=_JSON_HEADERS)
+            share.hold_until_read(len(body), request.transport.abort)
+            return await _send_in_chunks(request, memoryview(body))
+        finally:
+            share.release()
 
     async def _serve_stream(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
         """Serve a streaming call. Each response is one line and one chunk."""
@@ -129,6 +140,17 @@ class JsonFront:
                     return _respond({"error": fields}, http_status)
                 await output.write(msgspec.json.encode({"error": fields}) + b"\n")
         return output
+
+
+async def _send_in_chunks(request: web.BaseRequest, body: memoryview) -> web.StreamResponse:
+    """Send a response as fast as the client reads it, so that the connection keeps no copy of it."""
+    output = web.StreamResponse(headers=_JSON_HEADERS)
+    output.content_length = len(body)
+    with suppress(ConnectionError):
+        await output.prepare(request)
+        for first in range(0, len(body), _CHUNK_BYTES):
+            await output.write(bytes(body[first : first + _CHUNK_BYTES]))
+    return output
 
 
 async def _response_to_json(response: Proto) -> bytes:

@@ -39,7 +39,7 @@ def decompress(message: bytes) -> bytes:
     inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
     content = inflater.decompress(message, MESSAGE_BYTES_MAX + 1)
     if len(content) > MESSAGE_BYTES_MAX:
-        raise EtcdError(statuses.MESSAGE_TOO_LARGE)
+        raise EtcdError(statuses.REQUEST_TOO_LARGE)
     if not inflater.eof or inflater.unused_data:
         raise zlib.error("not exactly one gzip member")
     return content

@@ -47,7 +47,6 @@ INVALID_TOKEN: Final = Status(StatusCode.UNAUTHENTICATED, "etcdserver: invalid a
 PERMISSION_DENIED: Final = Status(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
 NO_SPACE: Final = Status(StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 TOO_MANY_REQUESTS: Final = Status(StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-MESSAGE_TOO_LARGE: Final = Status(StatusCode.RESOURCE_EXHAUSTED, "grpc: message after decompression larger than max")
 NO_LEADER: Final = Status(StatusCode.UNAVAILABLE, "etcdserver: no leader")
 TIMED_OUT: Final = Status(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 SESSION_EXPIRED: Final = Status(StatusCode.UNKNOWN, "mutex: session is expired")

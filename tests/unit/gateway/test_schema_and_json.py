@@ -86,13 +86,35 @@ def test_lock_names_are_base64_but_user_names_are_text():
         parse_request(pb.LockRequest, b'{"name": "my.locks!"}')
 
 
+@pytest.mark.parametrize(
+    ("kind", "body", "names"),
+    [
+        (pb.TxnRequest, b'{"compare": [{"result": "not_equal"}]}', "EQUAL, GREATER, LESS, NOT_EQUAL"),
+        (pb.TxnRequest, b'{"failure": [{"requestTxn": {"compare": [{"target": "value"}]}}]}', "VERSION, CREATE, MOD"),
+        (pb.RangeRequest, b'{"sortOrder": "DESC"}', "NONE, ASCEND, DESCEND"),
+        (pb.RangeRequest, b'{"sort_target": "9"}', "KEY, VERSION"),
+        (pb.WatchRequest, b'{"create_request": {"filters": ["NOPUT", ""]}}', "NOPUT, NODELETE"),
+    ],
+    ids=["result", "nested", "order", "number", "filter"],
+)
+def test_unknown_name_of_an_enums_value_is_refused_with_the_valid_ones(kind, body, names):
+    with pytest.raises(EtcdError, match=f"must be one of {names}"):
+        parse_request(kind, body)
+
+
+def test_enums_value_may_be_a_name_or_a_number_and_unknown_fields_are_ignored():
+    body = b'{"compare": [{"result": "LESS"}, {"result": 2}, {"result": "2"}, {"result": null}], "x": {"result": "y"}}'
+
+    assert [each.result for each in parse_request(pb.TxnRequest, body).compare] == [2, 2, 2, 0]
+
+
 def test_decompression_stops_at_the_size_limit():
     largest, oversized = gzip.compress(bytes(MESSAGE_BYTES_MAX)), gzip.compress(bytes(10 * MESSAGE_BYTES_MAX), 1)
     assert len(decompress(largest)) == MESSAGE_BYTES_MAX
 
     tracemalloc.start()
     try:
-        with pytest.raises(EtcdError, match="after decompression"):
+        with pytest.raises(EtcdError, match="request is too large"):
             decompress(oversized)
         assert tracemalloc.get_traced_memory()[1] < 3 * MESSAGE_BYTES_MAX
     finally:
