@@ -184,6 +184,18 @@ def test_result_that_cannot_be_sent_says_that_the_command_was_applied():
     on_cluster(journal_with(add=lambda self, command: self.lines.append(command.line) or threading.Lock()), test)
 
 
+def test_command_that_is_too_deep_to_decode_is_refused_as_such():
+    class Store(msgspec.Struct, array_like=True, tag=1):
+        value: object
+
+    journal = Journal()
+    journal.handlers = {Store: print}
+    machine = SessionMachine(OwnMachine(journal))
+
+    with pytest.raises(aegis.InvalidCommand, match="nested too deeply"):
+        machine.check(b"\x94\xc4\x00\x00\x00\x92\x01" + b"\x91" * 500_000 + b"\x00")
+
+
 def test_struct_with_further_arguments_or_a_value_that_cannot_be_sent_is_refused():
     async def test(cluster, db):
         with pytest.raises(aegis.InvalidArgument, match="Add takes no extra arguments"):
