@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._base.interruptions import is_same_kind, raise_unless_repeated, report_to_program
+from aegis_replication._base.tracebacks import drop_tracebacks
 from aegis_replication._classes.journal import Journal, Removal
 from aegis_replication.state_machine.base import FAILED, Failure
 
@@ -118,7 +119,8 @@ def run_with_full_stack(run: Callable[[], Any]) -> Any:
 
 
 def failure_from_exception(error: BaseException) -> Failure:
-    """Return an error that a user's method raised as a result."""
+    """Return an error that a user's method raised as a result, and free the method's frames."""
+    drop_tracebacks(error)
     return Failure(FAILED, [type(error).__name__, _text_of(error)])
 
 

@@ -39,6 +39,11 @@ def make_patch(old: bytes, new: bytes) -> Patch:
     return [*segments, new[done:]] if segments else new
 
 
+def literal_bytes(patch: Patch) -> int:
+    """Return how many bytes of the new value `patch` doesn't copy from the old one."""
+    return len(patch) if isinstance(patch, bytes) else sum(len(each) for each in patch if isinstance(each, bytes))
+
+
 def _common_length(old: bytes, start: int, new: bytes, position: int) -> int:
     """Return how many bytes are equal from `old[start]` and `new[position]` on."""
     source = memoryview(old)[start:]
