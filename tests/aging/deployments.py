@@ -27,6 +27,14 @@ class Account(aegis.StateMachine):
         self.balance += amount
         return self.balance
 
+    @aegis.command
+    def reject(self, note: bytes) -> None:
+        raise ValueError(len(note))
+
+    @aegis.query
+    def find(self, note: bytes) -> None:
+        raise KeyError(len(note))
+
 
 class Deployment:
     """Nodes on real directories, with a client `db` that lives as long as they do."""

@@ -3,8 +3,11 @@
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+
+import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Sharding
@@ -157,6 +160,14 @@ async def instance(servers: Servers, name: str) -> None:
     assert await servers.db.delete_instance(Account, name)
 
 
+async def failing_calls(servers: Servers, name: str) -> None:
+    account = servers.db.instance(Account, name)
+    for call in (account.reject, account.find):
+        with suppress(aegis.CommandFailed):
+            await call(PADDING)
+            pytest.fail("the call has succeeded")
+
+
 async def crdt_object(servers: Servers, name: str) -> None:
     members = servers.db.crdt(name, ORSet)
     await members.add("ada")
@@ -183,5 +194,6 @@ OPERATIONS = {
     "user": Operation(user, shards=TWO_SHARDS, garbage_bytes=CLIENT),
     "queue": Operation(queue, shards=TWO_SHARDS),
     "instance": Operation(instance, shards=TWO_SHARDS),
+    "failing calls": Operation(failing_calls, shards=TWO_SHARDS),
     "object": Operation(crdt_object),
 }

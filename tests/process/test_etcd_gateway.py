@@ -3,7 +3,9 @@
 import asyncio
 import gzip
 import json
+import socket
 import ssl
+from contextlib import ExitStack
 from functools import partial
 
 import aiohttp
@@ -11,7 +13,7 @@ import grpc
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._gateway import grpc_front, port, statuses
+from aegis_replication._gateway import budget, grpc_front, port, statuses
 from aegis_replication._gateway.requests import TXN_DEPTH_MAX
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.security import read_certificate_tokens
@@ -104,6 +106,49 @@ async def test_gzip_request_is_decompressed_by_the_gateway_within_the_size_limit
         await put(pb.PutRequest(key=b"k", value=bytes(3 * 2**20)))
     with pytest.raises(grpc.RpcError, match="malformed"):
         await etcd.channel.unary_unary("/etcdserverpb.KV/Put")(gzip.compress(b"\n\1k")[:-1])
+
+
+def unread_range(protocol):
+    """Return the bytes of a connection that asks for all keys. In HTTP/2, it grants no window beyond the first."""
+    if protocol == "json":
+        body = b'{"key": "AA==", "range_end": "AA=="}'
+        return b"POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+
+    def frame(kind, flags, stream, payload):
+        return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
+
+    fields = {":method": "POST", ":scheme": "http", ":path": "/etcdserverpb.KV/Range", ":authority": "x"}
+    fields |= {"content-type": "application/grpc", "te": "trailers"}
+    headers = "".join(f"\0{chr(len(name))}{name}{chr(len(value))}{value}" for name, value in fields.items()).encode()
+    message = pb.RangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
+    frames = frame(4, 0, 0, b"") + frame(1, 4, 1, headers) + frame(0, 1, 1, len(message).to_bytes(5) + message)
+    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frames
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
+async def test_clients_that_do_not_read_block_no_other_range(protocol, monkeypatch):
+    monkeypatch.setattr(budget, "BUDGET_BYTES", 2**20)
+    monkeypatch.setattr(budget, "READ_SECONDS", 0.0)
+    held, dropped, hold = asyncio.Queue(), [], budget.Share.hold_until_read
+
+    def hold_and_note(share, size_bytes, disconnect):
+        hold(share, size_bytes, lambda: (dropped.append(share), disconnect()))
+        held.put_nowait(share)
+
+    monkeypatch.setattr(budget.Share, "hold_until_read", hold_and_note)
+    async with aegis.LocalCluster(1) as cluster, gateway_of(cluster) as url, etcd_client(url) as etcd:
+        for number in range(12):
+            await etcd.grpc("Put", key=b"%d" % number, value=bytes(10**6))
+        host, number = url.removeprefix("http://").split(":")
+        with ExitStack() as stack:
+            unread = []
+            for _ in range(2):
+                stack.enter_context(socket.create_connection((host, number))).sendall(unread_range(protocol))
+                unread.append(await asyncio.wait_for(held.get(), HUNG_SECONDS))
+
+            response = await getattr(etcd, protocol)("Range", key=b"\0", range_end=b"\0")
+
+        assert (len(response["kvs"]), dropped) == (12, unread)
 
 
 async def test_health_checks_and_peer_urls_are_served(etcd):

@@ -122,8 +122,9 @@ class GrpcFront(grpc.GenericRpcHandler):
                     share.hold_until_read(len(encoded), connection.abort)
                     _call_when_sent(until_sent.pop_all().close)
                 return encoded
-        del message  # the exception of `abort` is in a cycle with this frame, and would keep an error that it replaces
-        await context.abort(*status)
+        # The exception of `abort` is in a cycle with this frame. So it must hold neither the request nor its error.
+        del message
+        return await context.abort(*status)
 
     async def _serve_stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
         """Serve a streaming call."""
