@@ -35,8 +35,8 @@ from tests.properties.placement_laws import MAKERS
 
 pytestmark = [
     pytest.mark.long,
-    # The mutants are subclasses, and some need a hash function with collisions.
-    pytest.mark.filterwarnings("ignore:.* is encoded as:RuntimeWarning", "ignore:hash function:RuntimeWarning"),
+    # Some mutants need a hash function with collisions.
+    pytest.mark.filterwarnings("ignore:hash function:RuntimeWarning"),
 ]
 
 Keys = Sequence[Any]

@@ -20,7 +20,7 @@ from aegis_replication.hash.functions import (
     Key,
 )
 from aegis_replication.hash.model import Node, Nodes
-from aegis_replication.hash.ring import VNODES_MAX, HashRing, point_count, point_positions
+from aegis_replication.hash.ring import VNODES_MAX, HashRing, check_point_name, point_count, point_positions
 
 PARTITIONS_DEFAULT = 271
 PARTITIONS_MAX = 1 << 20
@@ -129,8 +129,9 @@ class BoundedLoad(PlacementBase[BoundedView]):
     def _table_bytes(self, view: BoundedView) -> int:
         return getsizeof(view.owners) + view.ring._table_bytes(view.ring._view())
 
-    def _check_weights(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
+    def _check_nodes(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
         for node in changed:
+            check_point_name(node)
             point_count(node, self._vnodes)
 
     # --- history: the assignment ----------------------------------------------------------------------------------

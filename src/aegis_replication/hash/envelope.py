@@ -22,8 +22,8 @@ class Envelope(msgspec.Struct, Generic[Body], frozen=True):
     body: type[Body]
     corrupt: type[AegisError]
 
-    def seal(self, body: Body) -> bytes:
-        """Encode a body with its header and checksum."""
+    def seal(self, body: msgspec.Struct) -> bytes:
+        """Encode a body with its header and checksum. The body may lack optional fields at its end."""
         sealed = self.magic + bytes([self.version]) + _encoder.encode(body)
         return sealed + xxhash.xxh3_64_digest(sealed)
 

@@ -3,14 +3,14 @@
 import hashlib
 import struct
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from math import floor
 from typing import Any, Self
 
 from aegis_replication.errors import CorruptPlacement
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.hash.model import Node, Nodes
-from aegis_replication.hash.ring import PointRing, point_name
+from aegis_replication.hash.ring import PointRing, check_point_name
 
 # Each MD5 gives four points.
 _HASHES_PER_NODE = 40.0
@@ -33,10 +33,14 @@ class KetamaRing(PointRing):
     def __init__(self, *, nodes: Nodes = ()) -> None:
         super().__init__(nodes, KETAMA_MD5)
 
+    def _check_nodes(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
+        for node in changed:
+            check_point_name(node)
+
     def _points_of(self, nodes: dict[str, Node]) -> Iterator[tuple[int, str, int]]:
         total = sum(node.weight for node in nodes.values())
         for node in nodes.values():
-            name = point_name(node)
+            name = node.id.encode()
             # In libketama the fraction is a C float, and so is what goes into floorf.
             fraction = _float32(node.weight / total)
             hash_count = floor(_float32(fraction * _HASHES_PER_NODE * len(nodes)))

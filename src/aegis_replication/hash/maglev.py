@@ -81,7 +81,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
         table, size = self._view().slots, self._table_size
         return [table[position * size >> POSITION_BITS] for position in map_keys(listed_keys(keys), self._digest)]
 
-    def _check_weights(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
+    def _check_nodes(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
         if len(nodes) * SLOTS_PER_NODE > self._table_size:
             enough = _next_prime(2 * SLOTS_PER_NODE * len(nodes))
             raise InvalidCount(

@@ -4,7 +4,7 @@ import subprocess
 import sys
 import zlib
 from collections import Counter
-from enum import Enum
+from enum import Enum, StrEnum
 from random import Random
 from typing import Any
 
@@ -12,6 +12,7 @@ import pytest
 
 from aegis_replication.errors import (
     AegisError,
+    CorruptPlacement,
     DuplicateNode,
     EmptyPlacement,
     InvalidCount,
@@ -19,6 +20,7 @@ from aegis_replication.errors import (
     InvalidNode,
     InvalidWeight,
     NotSupported,
+    PlacementError,
     UnknownHashFunction,
     UnknownNode,
 )
@@ -37,6 +39,7 @@ from aegis_replication.hash import (
     Placement,
     RendezvousHash,
     VirtualNode,
+    placement_from_bytes,
 )
 from aegis_replication.hash.maglev import TABLE_SIZE_MAX
 from tests.support.variants import long, quick
@@ -507,34 +510,36 @@ def test_ketama_node_at_accepts_only_32_bit_positions() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "ketama", "bounded_load"])
-def test_members_of_a_text_enum_keep_their_released_positions_with_a_warning(algorithm: str) -> None:
-    servers = Enum("servers", {"A": "n1", "B": "n2", "C": "n3"}, type=str)
-    by_name = placement(algorithm, "servers.A", "servers.B", "servers.C")
+def test_ring_refuses_members_of_a_text_enum_and_names_the_id_that_moves_no_keys(algorithm: str) -> None:
+    servers = Enum("servers", {"A": "n1", "B": "n2"}, type=str)
+    ring = placement(algorithm, *StrEnum("servers", {"C": "n3"}))
 
-    with pytest.warns(RuntimeWarning, match=r"use 'servers\.[ABC]' as the id"):
-        owners = placement(algorithm, *servers).get_many(KEYS[:50])
+    with pytest.raises(InvalidNode, match=r"both 'servers\.A' and 'n1'.* use 'servers\.A'"):
+        ring.add_nodes(servers)
 
-    assert [*map(str, owners)] == by_name.get_many(KEYS[:50])
+    assert ring == placement(algorithm, "n3")
 
 
-def test_spread_may_be_an_iterator_and_a_set_warns() -> None:
+def test_spread_may_be_an_iterator_but_not_a_set() -> None:
     ring: Any = HashRing(4, nodes=[Node(f"n{index}", labels={"zone": "ab"[index % 2]}) for index in range(6)])
     other = HashRing(4, nodes=ring.nodes[1:])
 
     assert all(ring.get_nodes(key, 2, iter(["zone"])) == ring.get_nodes(key, 2, ["zone"]) for key in KEYS[:50])
     assert ring.diff(other, replicas=2, spread=iter(["zone"])) == ring.diff(other, replicas=2, spread=["zone"])
-    with pytest.warns(RuntimeWarning, match="is a set"):
-        assert ring.get_nodes("key", 2, labels := {"zone", "host"}) == ring.get_nodes("key", 2, [*labels])
+    with pytest.raises(PlacementError, match="is a set"):
+        ring.get_nodes("key", 2, {"zone", "host"})
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_encoding_a_subclass_that_overrides_a_method_warns(algorithm: str) -> None:
-    pinned = type("Pinned", (ALGORITHMS[algorithm],), {"get_node": lambda self, key: "n1"})()
+def test_subclass_that_overrides_a_method_is_not_decoded_as_its_base(algorithm: str) -> None:
+    base = ALGORITHMS[algorithm]
+    pinned = type("Pinned", (base,), {"get_node": lambda self, key: "n1"})()
 
-    with pytest.warns(RuntimeWarning, match=r"without its get_node, .* Pinned\.from_bytes"):
-        encoded = pinned.to_bytes()
+    for decode in (placement_from_bytes, base.from_bytes):
+        with pytest.raises(CorruptPlacement, match=r"Pinned\.from_bytes"):
+            decode(pinned.to_bytes())
 
-    assert pinned.from_bytes(encoded) == pinned
+    assert pinned.from_bytes(pinned.to_bytes()) == pinned.from_bytes(base().to_bytes()) == pinned
 
 
 @pytest.mark.parametrize("digest", [zlib.crc32, lambda key: -zlib.crc32(key) << 31], ids=["narrow", "signed"])
@@ -556,7 +561,7 @@ def test_maglev_node_without_a_slot_warns() -> None:
         assert sorted(table.get_nodes("key", 4)) == ["a", "b", "c"]
 
 
-def test_subclass_with_its_own_encoding_is_compared_by_it_without_a_warning() -> None:
+def test_subclass_with_its_own_encoding_is_compared_by_it() -> None:
     class Salted(HashRing):
         salt = b"a"
 

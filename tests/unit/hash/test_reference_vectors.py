@@ -267,6 +267,21 @@ def test_version_1_bytes_still_decode_to_same_placement() -> None:
         assert placement.to_bytes().hex() == encoded
 
 
+def test_bytes_of_a_subclass_end_with_its_name() -> None:
+    class Folded(HashRing):
+        def get_node(self, key):
+            return super().get_node(key.casefold())
+
+    encoded = bytes.fromhex(VERSION_1_SUBCLASS)
+
+    assert Folded.from_bytes(encoded).get_node("USER:123") == HashRing(8, nodes=["n1", "n2"]).get_node("user:123")
+    assert Folded(8, nodes=["n1", "n2"]).to_bytes() == encoded
+
+
+VERSION_1_SUBCLASS = (
+    "414547500196a472696e67a7787868335f36349192a6766e6f646573089293a26e31cb3ff00000000000009093a26e32"
+    "cb3ff00000000000009090a6466f6c64656480ab36a4a7bb677b"
+)
 VERSION_1: dict[str, tuple[str, str]] = {
     "ring": (
         "414547500195a472696e67a7787868335f36349192a6766e6f646573089393a26e32cb40000000000000009192a47a6f"

@@ -202,7 +202,7 @@ def test_custom_strategy_cannot_be_serialized() -> None:
     assert own != Everything("id", own.initial_ranges)
 
 
-def test_encoding_a_subclass_warns_only_if_it_overrides_a_method() -> None:
+def test_subclass_is_encoded_only_if_it_overrides_no_method() -> None:
     class Users(HashStrategy):
         def __init__(self) -> None:
             super().__init__("user")
@@ -214,8 +214,8 @@ def test_encoding_a_subclass_warns_only_if_it_overrides_a_method() -> None:
     assert Tenants() == Tenants()
     assert strategy_from_bytes(Users().to_bytes()) == HashStrategy("user")
     for each in (Tenants(), PartitionMap(Tenants())):
-        with pytest.warns(RuntimeWarning, match="Tenants is encoded as HashStrategy, without its _prefix,"):
-            assert strategy_from_bytes(each.to_bytes()) == HashStrategy("user")
+        with pytest.raises(NotSupported, match="Tenants would be encoded without its _prefix,"):
+            each.to_bytes()
 
 
 def test_strategies_warn_of_a_32_bit_hash_function() -> None:

@@ -12,6 +12,7 @@ from aegis_replication.errors import (
     InvalidArgument,
     InvalidBoundary,
     InvalidCount,
+    MissingColumn,
     NoPartition,
     UnorderableKey,
 )
@@ -470,10 +471,18 @@ def test_only_text_and_bytes_have_a_slot(key: Any) -> None:
 @pytest.mark.parametrize(
     "make", [HashStrategy, lambda names: CompositeStrategy(names, "c"), lambda names: CompositeStrategy("c", names)]
 )
-def test_set_of_columns_warns_because_its_order_differs_between_processes(make: Any) -> None:
+def test_set_of_columns_is_refused_because_its_order_differs_between_processes(make: Any) -> None:
     assert make({"a"}) == make("a")
-    with pytest.warns(RuntimeWarning, match="is a set"):
-        assert make(names := {"a", "b"}) == make([*names])
+    with pytest.raises(MissingColumn, match="is a set"):
+        make({"a", "b"})
+
+
+@pytest.mark.parametrize("key", ["acme", ("acme",), ("acme", "ada", 1)])
+def test_hashed_key_needs_a_value_for_each_column(key: Any) -> None:
+    partitions = PartitionMap(HashStrategy(["tenant", "user"], 16))
+
+    with pytest.raises(UnorderableKey, match="tuple of 2 values: tenant, user"):
+        partitions.partition_for_key(key)
 
 
 @pytest.mark.parametrize("key", [array("B", b"abc"), type("Name", (), {"__bytes__": lambda self: b"abc"})()])
