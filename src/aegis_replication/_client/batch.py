@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Self, TypeAlias
 
 from aegis_replication._base.options import WriteLevel
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, value_bytes, whole
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
@@ -15,7 +15,6 @@ from aegis_replication.state_machine.commands import (
     DeleteRange,
     Increment,
     Operation,
-    prefix_end,
     text_key,
 )
 
@@ -90,9 +89,8 @@ class WriteBatch:
         return self
 
     def delete_prefix(self, prefix: bytes | str) -> Self:
-        """Remove all keys that begin with `prefix`."""
-        first = text_key(prefix)
-        self._operations.append(DeleteRange(first, prefix_end(first)))
+        """Remove all keys that begin with `prefix`. Raises InvalidArgument if it is empty."""
+        self._operations.append(DeleteRange(*range_to_delete(prefix, None, None)))
         return self
 
     async def commit(self, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> BatchResult:

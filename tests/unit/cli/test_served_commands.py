@@ -74,6 +74,26 @@ def test_incr_reports_a_key_that_is_not_text(aegis, served):
     assert aegis("kv", "incr", "\udcff", "-o", "json").json == {"key_base64": "/w==", "value": 1}
 
 
+def test_role_on_all_keys_is_granted_only_by_omitting_the_prefix(aegis, served, tmp_path):
+    (token := tmp_path / "root.token").touch(0o600)
+    token.write_text(served.add_user("root", "admin"))
+    served.add_user("shop")
+
+    def auth(*words):
+        return aegis("auth", *words, "--token-file", str(token))
+
+    for words in (("user", "add", "till", "--role", "read"), ("role", "grant", "shop", "read")):
+        refused = auth(*words, "--prefix", "")
+        assert "prefix is empty" in refused.err
+        assert refused.code == exit_codes.USAGE
+    assert [(user.name, len(user.roles)) for user in served.users()] == [("root", 1), ("shop", 0)]
+    for revocation in ((), ("--prefix", "")):
+        assert auth("role", "grant", "shop", "read").code == exit_codes.OK
+        assert [role.prefix for role in served.users()[1].roles] == [b""]
+        assert auth("role", "revoke", "shop", "read", *revocation).code == exit_codes.OK
+        assert not served.users()[1].roles
+
+
 def test_user_add_labels_the_token_id(aegis, served):
     assert "(token id " in aegis("auth", "user", "add", "root", "--role", "admin").err
 

@@ -58,17 +58,19 @@ async def test_a_bounded_scan_reads_only_the_items_that_it_returns() -> None:
 
 
 @variants.quick("shards")
-async def test_delete_range_warns_about_an_empty_prefix(db: aegis.Client) -> None:
+async def test_no_deletion_accepts_an_empty_prefix(db: aegis.Client) -> None:
     assert await db.delete_range(prefix="b/", start="c") == 0
     assert await db.delete_range(prefix="b/", start="b/4") == 2
 
     async with db.transaction() as tx:
-        with pytest.warns(RuntimeWarning, match="start=''") as warned:
-            assert await tx.delete_range(prefix="") == 6
-    with pytest.warns(RuntimeWarning, match="start=''"):
-        assert await db.delete_range(prefix=b"") == 0
+        for delete_range in (db.delete_range, tx.delete_range):
+            for bounds in ({"prefix": ""}, {"prefix": b""}, {"prefix": "", "end": "z"}):
+                with pytest.raises(aegis.InvalidArgument, match=r"prefix is empty.*start=''"):
+                    await delete_range(**bounds)
+    with pytest.raises(aegis.InvalidArgument, match="prefix is empty"):
+        db.batch().delete_prefix("")
 
-    assert warned[0].filename == __file__
+    assert await db.delete_range(start="") == 6
 
 
 @variants.quick("shards")
