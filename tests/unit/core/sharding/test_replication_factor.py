@@ -17,7 +17,7 @@ def test_replication_factor_above_available_nodes_is_refused():
 
     assert cluster.catalog.sharding.replication_factor == 3
     assert "add 1 more first" in replies[5][1][1]
-    assert "unreachable or have a full disk (n4)" in replies[4][1][1]
+    assert "unreachable or have no room (n4)" in replies[4][1][1]
     assert cluster.manage(SetReplicationFactor(0))[0] == wire.INVALID
 
 

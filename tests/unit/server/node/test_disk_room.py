@@ -2,10 +2,11 @@
 
 import asyncio
 import errno
+from pathlib import Path
 
 import pytest
 
-from aegis_replication import LocalCluster
+from aegis_replication import Cluster, LocalCluster
 from aegis_replication._server.node.room_budget import MIB, describe_lack
 from aegis_replication.errors import DiskFull
 from aegis_replication.storage.directory import DirectoryStorage
@@ -116,3 +117,30 @@ def test_directory_opens_on_a_volume_that_its_log_can_fill_with_a_warning(tmp_pa
     run(main())
 
     assert "64 MiB is too small for a node's log: use a volume of 96 MiB" in caplog.text
+
+
+def test_node_without_room_gets_no_shard_after_its_restart(tmp_path, monkeypatch):
+    """Its free space would be enough for an empty node, so its room looks fine until it has opened its shards."""
+
+    async def main():
+        async with LocalCluster(4, shards=4, directory=tmp_path, seed=1, timeout=60) as local:
+            db = local.client(timeout=60)
+            cluster = Cluster(db)
+            await asyncio.gather(*(db.put(f"key/{number}", bytes(200_000)) for number in range(80)))
+            monkeypatch.setattr(
+                RealFiles, "space", lambda _, path: (3 * MIB if "n4" in Path(path).parts else 2**40, 2**40)
+            )
+            await asyncio.sleep(2)  # of virtual time, in which the node measures
+            for row in [row for row in (await cluster.shards()).shards if "n4" in row.voters][1:]:
+                await cluster.move(row.id, "n4", min(local.nodes.keys() - row.voters), timeout=60)
+            before = await cluster.wait_at_rest(timeout=60)
+
+            await local.stop("n4")
+            await local.start("n4")
+            await asyncio.sleep(5)
+
+            after = await cluster.wait_at_rest(timeout=60)
+            assert [each.nodes[-1].replicas for each in (before, after)] == [1, 1]
+            assert after.moves == before.moves
+
+    run(main())
