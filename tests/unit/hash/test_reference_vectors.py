@@ -224,7 +224,6 @@ def test_from_bytes_detects_corruption_and_truncation(algorithm: str) -> None:
 
 @pytest.mark.parametrize("kind", [AnchorHash, BoundedLoad])
 def test_from_bytes_rejects_a_history_of_the_wrong_type(kind, monkeypatch) -> None:
-    """msgspec's error for it is no `ValueError` before version 0.21."""
     monkeypatch.setattr(kind, "_history_to_list", lambda placement, history: [None])
     encoded = kind(nodes=["n1"]).to_bytes()
 
