@@ -354,7 +354,7 @@ async def test_replies_over_queue_limit_are_replaced_by_retry_status(sandbox: An
         (size,) = LENGTH.unpack(await client.read(LENGTH.size))
         statuses.append(decode_reply(await client.read(size))[1])
 
-    assert queued < 5_100_000
+    assert queued < 6_100_000, "one reply may begin within the limit, and end beyond it"
     assert 4 <= statuses.count(OK) < 20, "what the system has taken is not waiting here"
     assert statuses.count(OK) + statuses.count(UNKNOWN) == 50
     assert not sandbox.heard.gone
