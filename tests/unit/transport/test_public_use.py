@@ -71,6 +71,7 @@ async def test_raft_nodes_replicate_a_class_over_transports_that_the_program_mad
     nodes = {
         name: RaftNode(
             RaftConfig(name, [*peers]),
+            "memory",
             transport=TcpPeerTransport(peer_hello(name), peers, listen=at),
             state_machine=Tally,
         )

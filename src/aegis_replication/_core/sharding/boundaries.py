@@ -5,7 +5,6 @@ short as a nearly even split allows. Two adjacent keys alone wouldn't do: they m
 """
 
 from collections.abc import Sequence
-from os.path import commonprefix
 from typing import Final
 
 from aegis_replication.shard.map import Strategy
@@ -35,6 +34,6 @@ def choose_boundary(strategy: Strategy, tokens: Sequence[bytes], smaller_sides: 
 
 def _separator(below: bytes, token: bytes) -> bytes:
     """Return the shortest prefix of `token` that is above `below`, and doesn't end within a character of UTF-8."""
-    length = len(commonprefix([below, token])) + 1
+    length = 1 + next((at for at, byte in enumerate(below) if byte != token[at]), len(below))
     following = token[length : length + 3]
     return token[: length + len(following) - len(following.lstrip(_CONTINUATION_BYTES))]

@@ -100,3 +100,28 @@ def test_channel_that_ends_while_in_use_is_closed_by_its_caller(ended):
             assert cluster.is_closed
 
     run(main())
+
+
+def test_interrupted_write_does_not_undo_the_next_one():
+    class Interrupt(BaseException):
+        pass
+
+    async def main():
+        async with after_first_direct_request() as (cluster, db):
+            held = []
+
+            def ask(kind, group, body, seconds):
+                held.append(wire.Request(kind, group, 1, body))
+                raise Interrupt
+
+            cluster.ask = ask
+            with pytest.raises(Interrupt):
+                await put(db, b"pending")
+            await asyncio.sleep(0)  # a blocking caller's next call reaches the loop no earlier
+
+            await put(db, b"paid")
+            cluster.apply(held[0])
+
+            assert (await db.get("k")).value == b"paid"
+
+    run(main())

@@ -60,7 +60,7 @@ async def cluster(certificates: Certificates | None = None, **options: Any) -> A
         for node in NODES:
             tls = certificates and certificates.good("node", node)
             db = await stack.enter_async_context(
-                aegis.open(node_id=node, peers=peers, listen=listen[node], tls=tls, timeout=60, **options)
+                aegis.open("memory", node_id=node, peers=peers, listen=listen[node], tls=tls, timeout=60, **options)
             )
         await db.put("ready", "1", consistency="all")
         leader = (await db.members()).leader
