@@ -1,4 +1,7 @@
-"""The storage engine of the runs that have one, in a plain and a transactional form. It has values and accounts."""
+"""The storage engine of the runs that have one, in a plain and a transactional form. It has values and accounts.
+
+A run without an engine may have the replicated class `Register`.
+"""
 
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -8,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+import aegis_replication as aegis
 from aegis_replication.errors import CommandFailed
 from aegis_replication.storage_engine import (
     Command,
@@ -127,6 +131,18 @@ class DurableRegisters(Registers, TransactionalEngine):
         _sync(temporary)
         temporary.replace(self.path)
         _sync(self.path.parent)
+
+
+class Register(aegis.StateMachine):
+    number: int = 0
+
+    @aegis.command
+    def store(self, number: int) -> None:
+        self.number = number
+
+    @aegis.query
+    def load(self) -> int:
+        return self.number
 
 
 def value_at(position: int) -> bytes:

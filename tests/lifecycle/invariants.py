@@ -42,7 +42,7 @@ class RaftInvariants:
 
     def _check(self, raft: Raft, output: Any) -> Any:
         process = CURRENT.get()
-        if process.is_dead:
+        if process.is_dead or process.is_stray:
             return output
         if raft.is_leader:
             own = f"{raft.node} on {process.disks[0].path}"

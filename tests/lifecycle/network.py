@@ -12,6 +12,7 @@ from tests.lifecycle.links import Link
 from tests.lifecycle.processes import CURRENT, Process, now
 
 RETRANSMIT_SECONDS = 0.2
+STALL_CHECK_SECONDS = 0.02
 KERNEL_BYTES = 256 * 1024  # that a socket takes before it is full, as `tune_socket` sets it
 
 
@@ -42,7 +43,7 @@ class Network:
         while True:
             await asyncio.sleep(self.random.uniform(0.001, 0.004))
             accept, context = self._ports.get(f"{host}:{port}", (None, None))
-            if context is None or (server := context[CURRENT]).is_dead:
+            if context is None or (server := context[CURRENT]).is_dead or _is_hidden(server, CURRENT.get()):
                 raise ConnectionRefusedError(111, "Connection refused")
             if not (self.is_cut(CURRENT.get(), server) or self.is_cut(server, CURRENT.get())):
                 break
@@ -58,6 +59,11 @@ class Network:
         return near, near.protocol
 
 
+def _is_hidden(server: Process, caller: Process | None) -> bool:
+    """Return whether a workload's program calls a stray. Its model knows one cluster, so only the operator may."""
+    return server.is_stray and caller is not None and not caller.disks
+
+
 class Stream(asyncio.Transport):
     """One end of a connection."""
 
@@ -68,6 +74,7 @@ class Stream(asyncio.Transport):
         self.process, self.is_dialed = context.get(CURRENT), is_dialed
         self._network, self._context, self._loop = network, context, asyncio.get_running_loop()
         self.unsent = bytearray()  # what waits for a thin link
+        self.stalled_until = 0.0  # the time before which nothing arrives here
         self._arriving: deque[tuple[float, bytes | None]] = deque()  # with the earliest time. None: the end
         self._buffer_bytes_max = 64 * 1024
         self._is_closed = self._is_full = False
@@ -127,6 +134,9 @@ class Stream(asyncio.Transport):
 
     def _receive(self) -> None:
         if self._is_closed:
+            return
+        if now() < self.stalled_until:
+            self._receive_after(STALL_CHECK_SECONDS)
             return
         if self._network.is_cut(self.other.process, self.process):
             self._receive_after(RETRANSMIT_SECONDS)

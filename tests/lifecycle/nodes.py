@@ -42,6 +42,8 @@ class Node:
     flags: dict[str, Any] = field(default_factory=dict)  # further flags, and settings by their keys
     process: Process | None = None
     is_enabled: bool = False  # whether the service manager keeps it running
+    may_refuse_to_start: bool = False  # as it may on an emptied directory
+    is_stray: bool = False  # whether it runs in a second cluster, which the invariants and the workloads ignore
 
     @property
     def is_up(self) -> bool:
@@ -69,7 +71,7 @@ class Nodes:
 
     def __init__(self, plan: Plan, record: Record, random: Random) -> None:
         self.all: list[Node] = []
-        self.flags: dict[str, Any] = {"state_machine": plan.state_machine}  # of every node
+        self.flags: dict[str, Any] = {"state_machine": plan.state_machine, "machine": plan.machine}  # of every node
         self.on_event: Callable[[str, Process], None] = lambda kind, process: None
         self.changed_at = 0.0  # when a node has last been started or stopped
         self._plan, self._record, self._random = plan, record, random
@@ -81,8 +83,8 @@ class Nodes:
 
     @property
     def leading(self) -> list[Node]:
-        """The nodes that believe that they lead a group."""
-        return [node for node in self.all if any(raft.is_leader for raft in node.rafts.values())]
+        """The nodes that believe that they lead a group, except for strays."""
+        return [node for node in self.all if not node.is_stray and any(raft.is_leader for raft in node.rafts.values())]
 
     def new(self, name: str = "") -> Node:
         """Return a node with new addresses and an empty directory, by default under a new name."""
@@ -119,6 +121,7 @@ class Nodes:
     def _run(self, node: Node, flags: dict[str, Any]) -> None:
         self.changed_at = now()
         node.process = process = self.new_process(node.name, [node.disk])
+        process.is_stray = node.is_stray
         spawn(self._serve(node, flags, process), process)
         spawn(self._restart_after_exit(node, flags, process))
 
@@ -131,7 +134,11 @@ class Nodes:
             error = lines[-1] if await cli._serve(config, SimpleNamespace(put=lines.append)) else ""
         except AegisError as raised:
             error = f"{type(raised).__name__}: {raised}"
-        if error and not process.is_dead:
+        if not (error or process.stop.is_set()):
+            error = "it has ended by itself"
+        if error and node.may_refuse_to_start and not process.is_dead:
+            self._record.log(f"{node.name} has ended: {error}")
+        elif error and not process.is_dead:
             self._record.violate(NO_NODE_FAILS, f"{node.name}: {error}")
         process.kill()
 

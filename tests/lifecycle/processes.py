@@ -15,6 +15,7 @@ class Process:
     def __init__(self, name: str, disks: Sequence[Any], on_event: Callable[[str, "Process"], None]) -> None:
         self.name, self.disks, self._on_event = name, disks, on_event
         self.is_dead = False
+        self.is_stray = False  # see `Node`
         self.restart_seconds = 1.0  # from its end until the service manager starts the next one
         self.stop = asyncio.Event()  # set by SIGTERM
         self.exited = asyncio.Event()  # set once it is dead, and another process can use its disks

@@ -18,7 +18,7 @@ from aegis_replication.transaction import Transaction, TransactionCoordinator
 from tests.lifecycle.clients.books import Books, Transfer, View
 from tests.lifecycle.clients.programs import Instance
 from tests.lifecycle.clients.workload import Workload
-from tests.lifecycle.engines import AMOUNT_MAX, TYPO, Book, Show, Statement
+from tests.lifecycle.engines import AMOUNT_MAX, TYPO, Book, Put, Show, Statement
 from tests.lifecycle.loss import Loss
 from tests.lifecycle.plan import PREFIXES
 from tests.lifecycle.processes import after, now
@@ -246,7 +246,7 @@ async def book(transfer: Transfer, tx: Transaction) -> None:
         await tx.put(key, str(change + (int(item.value) if item else 0)))
 
 
-async def commit(db: aegis.Client, commands: Iterable[Book | Show], timeout: float) -> list[Statement | None]:
+async def commit(db: aegis.Client, commands: Iterable[Book | Put | Show], timeout: float) -> list[Statement | None]:
     """Run commands of the storage engine in one transaction, and return their results."""
     tx = await TransactionCoordinator(db, timeout=timeout).begin()
     for command in commands:

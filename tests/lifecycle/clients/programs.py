@@ -36,7 +36,7 @@ class Instance:
         self.on_packet: Callable[[], None] = lambda: None
         self.db = aegis.connect(addresses, token=TOKEN)
         self.succeeded_at, self.last_error = -inf, ""
-        self.running_since = now()  # its start, or the end of its last pause
+        self.running_since = now()  # its start, or the end of its last pause or stall
 
     @property
     def is_current(self) -> bool:
@@ -83,6 +83,22 @@ class Instance:
         for stream in self.process.streams:
             stream.close()
         self.pause(seconds)
+
+    @contextmanager
+    def stalling(self, seconds: float) -> Iterator[None]:
+        """Hold back what the client sends on its present connections, until the block ends or for `seconds`.
+
+        Those bytes arrive even if the client has closed the connection by then, as they do through a proxy.
+        """
+        far_ends = [stream.other for stream in self.process.streams if not stream.is_closing()]
+        for end in far_ends:
+            end.stalled_until = now() + seconds
+        try:
+            yield
+        finally:
+            self.running_since = max(self.running_since, now())
+            for end in far_ends:
+                end.stalled_until = 0
 
     async def die(self) -> None:
         """Kill the calling process, which therefore releases nothing. This never returns."""

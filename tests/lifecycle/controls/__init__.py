@@ -1,9 +1,18 @@
 """The controls, by name. Each switches off a part of the product, which one invariant has to notice."""
 
-from tests.lifecycle.controls import cluster, coordination, deploys, objects, programs, slowness, transactions
+from tests.lifecycle.controls import (
+    cluster,
+    coordination,
+    deploys,
+    objects,
+    programs,
+    safe_defaults,
+    slowness,
+    transactions,
+)
 
 CONTROLS = {
     name: control
-    for module in (cluster, slowness, programs, transactions, deploys, objects, coordination)
+    for module in (cluster, safe_defaults, slowness, programs, transactions, deploys, objects, coordination)
     for name, control in module.CONTROLS.items()
 }

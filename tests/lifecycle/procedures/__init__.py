@@ -1,7 +1,7 @@
 """The manual's procedures, by name. tests/what-is-simulated.md says for which section each stands."""
 
 # Importing the modules fills the registry.
-from tests.lifecycle.procedures import disasters, members, replacements, shards, slowness, upkeep  # noqa: F401
+from tests.lifecycle.procedures import disasters, members, replacements, second_clusters, shards, slowness, upkeep  # noqa: F401
 from tests.lifecycle.procedures.registry import PROCEDURES
 
 __all__ = ["PROCEDURES"]
