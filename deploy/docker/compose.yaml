@@ -38,8 +38,6 @@ x-environment: &environment
 x-initial-voter: &initial-voter
   <<: *environment
   AEGIS_CLUSTER__PEERS: n1=n1:7481,n2=n2:7481,n3=n3:7481
-  # A node with an empty volume votes only after it has reached all its peers, so that it can't erase writes.
-  AEGIS_RAFT__WAIT_FOR_ALL_FOUNDERS: "true"
 
 services:
   n1:

@@ -95,8 +95,6 @@ spec:
             - name: REJOIN
               valueFrom: {configMapKeyRef: {name: aegis-rejoin, key: pods, optional: true}}
             - {name: AEGIS_CLUSTER__NODE_ID, value: $(POD)}
-            # With an empty volume, each of the first three pods votes only after it has reached the other two.
-            - {name: AEGIS_RAFT__WAIT_FOR_ALL_FOUNDERS, value: "true"}
             - {name: AEGIS_NODE__LISTEN, value: "0.0.0.0:7480"}
             - {name: AEGIS_NODE__PEER_LISTEN, value: "0.0.0.0:7481"}
             - {name: AEGIS_NODE__HTTP, value: "0.0.0.0:7482"}
