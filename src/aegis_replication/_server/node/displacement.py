@@ -6,7 +6,8 @@ two observations count:
 * The node has dialed a member, and found there a cluster that has superseded its own by a recovery or a cut. A caller
   proves nothing, since it may be a copy that runs anywhere.
 * This process has founded a cluster alone, and the members of another cluster call it as one of theirs. One caller may
-  be a stale node, so it takes two, or else the only other member.
+  be a stale node, so it takes two, or else the only other member. A cluster that has never met this node proves
+  nothing: its operator may have added the wrong address.
 """
 
 import logging
@@ -45,7 +46,8 @@ class Displacement:
 
     def on_called(self, hello: Hello, origin: int) -> None:
         """Judge a caller of a node that has founded the cluster `origin` in this process, and is still alone in it."""
-        if not origin or hello.origin in (0, origin) or self._node in self._findings:
+        is_former_member = origin and hello.origin not in (0, origin) and self._node not in hello.unmet_members
+        if not is_former_member or self._node in self._findings:
             return
         self._callers[hello.node] = hello.origin
         callers = sorted(node for node, theirs in self._callers.items() if theirs == hello.origin)

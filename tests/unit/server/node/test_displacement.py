@@ -28,15 +28,16 @@ def hello_of(node, **facts):
     return wire.own_hello("aegis", node, PeerInfo(incarnation=5, has_log=True, **facts), wire.limits_for(None))
 
 
-def call(db, *callers, member_count, origin=OTHER_CLUSTER):
+def call(db, *callers, origin=OTHER_CLUSTER, **facts):
     for caller in callers:
-        db.node.judge_peer(hello_of(caller, origin=origin, member_count=member_count))
+        db.node.judge_peer(hello_of(caller, origin=origin, **facts))
 
 
 def refusal_by_recovered(node):
     return replace(hello_of("n2", origin=OTHER_CLUSTER, superseded_origins=(node.engine.origin,)), refusal="no")
 
 
+@pytest.mark.promise("Nodes that have lost their data form no second cluster")
 @pytest.mark.parametrize("shards", [None, 2])
 @pytest.mark.parametrize(("callers", "member_count"), [("bc", 3), ("bd", 5), ("b", 2)])
 def test_sole_founder_that_its_former_members_call_serves_nobody_and_does_not_restart(
@@ -71,6 +72,19 @@ def test_single_stale_nodes_of_larger_clusters_do_not_stop_a_sole_founder():
 
             call(db, "b", "b", member_count=3)
             call(db, "c", member_count=3, origin=OTHER_CLUSTER + 1)
+
+            assert (await db.get("k")).value == b"v"
+
+    run(main())
+
+
+@pytest.mark.parametrize(("callers", "member_count"), [("b", 2), ("bcd", 4)])
+def test_cluster_that_adds_a_sole_founder_by_mistake_does_not_stop_it(callers, member_count):
+    async def main():
+        async with aegis.open() as db:
+            await db.put("k", "v")
+
+            call(db, *callers, member_count=member_count, unmet_members=("n1",))
 
             assert (await db.get("k")).value == b"v"
 
