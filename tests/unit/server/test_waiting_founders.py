@@ -5,12 +5,17 @@ import asyncio
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._client.rpc.local_ports import LocalDialer
+from aegis_replication._server.assembly import LocalPorts, NodeParts
+from aegis_replication._server.embedded import EmbeddedNode
+from aegis_replication.config.arguments import config_from_raft
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.transport import MemoryNetwork
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
 
+@pytest.mark.promise("Nodes that have lost their data form no second cluster")
 @pytest.mark.parametrize("shards", [None, 2])
 def test_founders_wait_for_the_last_one_and_name_it(shards, caplog):
     def founder(name):
@@ -72,5 +77,39 @@ def test_setting_that_asks_not_to_wait_is_refused_only_on_an_empty_directory(tmp
             await db.put("k", "v", consistency="all")
         async with founder("a", wait_for_all_founders=False) as db, founder("b"):
             assert (await db.get("k")).value == b"v"
+
+    run(main())
+
+
+@pytest.mark.parametrize("level", ["quorum", "one"])
+def test_client_that_first_meets_an_emptied_node_without_shards_reads_all_shards(level):
+    """The flags of a restored cluster don't name its shards, so an emptied node claims to have none."""
+    network, ports = MemoryNetwork(), LocalPorts()
+
+    def node(name, shards):
+        config = config_from_raft(aegis.RaftConfig(name, ["a", "b"]), {"sharding": shards})
+        return EmbeddedNode(config, NodeParts(transport=network, local_ports=ports))
+
+    async def main():
+        members, emptied = [node("a", 4), node("b", 4)], node("a", None)
+        for member in members:
+            await member.start()
+        async with aegis.Client(LocalDialer(ports), ["a", "b"], timeout=60) as db:
+            for number in range(20):
+                await db.put(f"key/{number}", "v", consistency="all")
+        for member in members:
+            await member.kill()
+        await emptied.start()
+
+        async with aegis.Client(LocalDialer(ports), ["a", "b"], timeout=60) as db:
+            counting = asyncio.create_task(db.count(consistency=level))
+            await asyncio.sleep(5)
+            await emptied.kill()
+            for member in members:
+                await member.start()
+
+            assert await counting == 20
+        for member in members:
+            await member.kill()
 
     run(main())

@@ -106,11 +106,22 @@ class RouteTable(Sender):
         if not (links.is_sharded or links.all()):  # a node closes its connections when it enables shards
             connect = partial(links.get, timeout=ASK_SECONDS)
             errors = await exchange.ask_any(connect, exchange.endpoints, on_error=self._record_errors)
+        if not (errors or links.is_sharded) and links.identity.awaits_id:
+            errors = await exchange.ask_any(self._require_data, exchange.endpoints, on_error=self._record_errors)
         if not links.is_sharded:
             return errors
         connected = set(links.addresses().values())
         addresses = sorted(exchange.endpoints, key=lambda address: (address not in connected, self._random.random()))
         return await exchange.ask_any(self._ask_routes, addresses, NEXT_NODE_SECONDS, self._record_errors)
+
+    async def _require_data(self, address: str) -> None:
+        """Raise Unavailable if the node at `address` is empty. It then knows only its flags, which may lack the shards.
+
+        A client that believed it would take the first shard for the whole cluster.
+        """
+        _, report = await self._exchange.ask_status(address)
+        if not (report.home.leader or report.home.last_index > 1 or self._exchange.links.is_sharded):
+            raise Unavailable(f"{address} {why_leaderless(report)}")
 
     def _record_errors(self, errors: list[AegisError]) -> None:
         """Keep the errors of the current fetch for the calls that time out."""

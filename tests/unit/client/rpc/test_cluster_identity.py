@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._core.protocol.wire import REPORTS_ORIGIN, Hello
-from aegis_replication.errors import Refused
+from aegis_replication.errors import Refused, Unavailable
 
 
 def hello(*, is_sharded, features=REPORTS_ORIGIN):
@@ -34,3 +34,16 @@ def test_client_refuses_any_other_change_of_sharding(first, first_id, has_shards
 
     with pytest.raises(Refused, match=r"n2 belongs to a cluster with(out)? shards"):
         identity.check("n2", hello(is_sharded=has_shards), 7)
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_emptied_node_with_other_flags_is_only_unavailable(is_sharded):
+    """A restored or converted cluster's shards aren't in its nodes' flags, and a refusal would end the call."""
+    identity = ClusterIdentity()
+    identity.check("n1", hello(is_sharded=is_sharded), 7)
+
+    with pytest.raises(Unavailable, match="n2 has no data of this cluster") as raised:
+        identity.check("n2", hello(is_sharded=not is_sharded), 0)
+
+    assert not isinstance(raised.value, Refused)
+    assert identity.is_sharded == is_sharded
