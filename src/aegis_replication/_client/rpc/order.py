@@ -7,24 +7,26 @@ take effect.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Container, Sized
+from collections.abc import Callable, Mapping, Sized
 from typing import Any
+
+from aegis_replication._client.rpc.calls import Call
 
 
 class WriteOrder:
-    """The calls for which new writes wait. `pending` holds the numbers of the calls that haven't ended."""
+    """The calls for which new writes wait. `pending` holds the calls that haven't ended, by their numbers."""
 
-    def __init__(self, pending: Container[int]) -> None:
+    def __init__(self, pending: Mapping[int, Call]) -> None:
         self._pending = pending
         self.awaited: deque[int] = deque()  # may include calls that have ended
         self.queues: list[Sized] = []  # the writes that wait, by writer
 
-    def is_clear(self) -> bool:
-        """Return whether all awaited calls have ended."""
+    def first_awaited(self) -> Call | None:
+        """Return the oldest awaited call that hasn't ended, or None if writes may be sent."""
         awaited = self.awaited
         while awaited and awaited[0] not in self._pending:
             awaited.popleft()
-        return not awaited
+        return self._pending[awaited[0]] if awaited else None
 
 
 class WriteFuture(asyncio.Future[bytes]):
