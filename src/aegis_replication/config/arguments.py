@@ -209,10 +209,11 @@ def _with_peers(config: NodeConfig, addresses: Mapping[str, str], raft: RaftConf
 def _without_peers(config: NodeConfig, raft: RaftConfig) -> NodeConfig:
     """Return `config` for a node that was given no peers. It is its own only peer, and so may found a cluster.
 
-    A node with a directory and a peer port may not: it can belong to a grown cluster, and have lost its volume.
+    A node with a directory and a fixed peer port may not: it can belong to a grown cluster, and have lost its volume.
+    With port 0, no cluster finds it again after any restart.
     """
     config = _with_peers(config, {raft.node_id: config.node.peer_advertise}, raft)
-    if config.peer_listen and directory_of(config.node.data):
+    if config.peer_listen and not config.peer_listen.endswith(":0") and directory_of(config.node.data):
         return _with_values(config, {"cluster.peers": (), "node.peer_listen": config.peer_listen})
     return config
 

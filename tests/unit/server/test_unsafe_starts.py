@@ -52,7 +52,12 @@ async def test_empty_directory_with_a_peer_port_needs_peers_or_join(tmp_path, ar
 
 async def test_raft_node_does_not_found_a_cluster_with_only_a_peer_port(tmp_path):
     with pytest.raises(aegis.ConfigError, match="holds no data, and neither --peers nor --join"):
-        await aegis.RaftNode(aegis.RaftConfig("a"), tmp_path / "new", peer_listen=ANY_PORT).start()
+        await aegis.RaftNode(aegis.RaftConfig("a"), tmp_path / "new", peer_listen=NOBODY).start()
+
+
+async def test_node_whose_peer_port_changes_at_each_start_founds_a_cluster(tmp_path):
+    async with aegis.open(tmp_path, listen=ANY_PORT, peer_listen=ANY_PORT) as db:
+        assert await db.put("k", "v") == 1
 
 
 async def test_directory_with_data_opens_with_only_a_peer_port(tmp_path):
