@@ -8,7 +8,7 @@ from aegis_replication.transport.dialing import dial
 from aegis_replication.transport.sockets import as_transport, tune_socket
 
 CONNECT_SECONDS: Final = 3.0  # below a client's ping interval, so that no ping enters the tunnel
-_BUFFER_BYTES: Final = 64 * 1024  # waiting for the member, above which nothing more is read from the client
+_BUFFER_BYTES: Final = 64 * 1024  # waiting for one side, above which nothing more is read from the other
 _DEAD_SECONDS: Final = 30.0
 
 
@@ -29,6 +29,7 @@ class Tunnel(asyncio.Protocol):
     def attach(self, client: asyncio.Transport) -> None:
         """Pass the member's bytes to `client` from now on."""
         self._client = client
+        client.set_write_buffer_limits(high=_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
         """Pass bytes of the member to the client."""
