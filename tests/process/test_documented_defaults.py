@@ -208,7 +208,7 @@ def test_joining_node_uses_the_documented_defaults(ports: Settings, is_learner: 
     flags = ["--name", "n2", "--join", listen, *joiner_flags(ports), *["--learner"] * is_learner]
     given = {"cluster.node_id": "n2", "cluster.join": True, "node.learner": is_learner}
 
-    with aegis.sync.open(listen=listen, peers={"n1": peer_listen}) as db, node_process(*flags) as in_force:
+    with aegis.sync.open("memory", listen=listen, peers={"n1": peer_listen}) as db, node_process(*flags) as in_force:
         # A future voter is first no member, and then briefly a learner.
         until("the node has joined", lambda: (row := db.members().find("n2")) and row.role != "joining")
         until("the node has its role", lambda: in_force()["node.learner"] == is_learner)
@@ -244,7 +244,9 @@ async def test_open_uses_the_documented_defaults(shards: Any, given: Settings) -
 async def test_open_with_ports_uses_the_documented_defaults(ports: Settings, tmp_path: Path) -> None:
     tls = aegis.Tls(certificate(tmp_path))
 
-    async with aegis.open(listen=ports["node.listen"], peers={"n1": ports["node.peer_listen"]}, tls=tls) as db:
+    async with aegis.open(
+        "memory", listen=ports["node.listen"], peers={"n1": ports["node.peer_listen"]}, tls=tls
+    ) as db:
         found = await settings_in_force(db._member)
 
     assert_as_documented(found, ports | {"node.tls_cert": tls.cert}, "open", is_sharded=False)

@@ -38,8 +38,8 @@ async def test_bootstrap_fails_when_initial_voters_disagree_on_shards(
     peers = dict(zip(("n1", "n2"), addresses(2), strict=True))
 
     async with (
-        aegis.open(node_id="n1", peers=peers, listen="127.0.0.1:0", shards=2) as one,
-        aegis.open(node_id="n2", peers=peers, listen="127.0.0.1:0", shards=shards) as other,
+        aegis.open("memory", node_id="n1", peers=peers, listen="127.0.0.1:0", shards=2) as one,
+        aegis.open("memory", node_id="n2", peers=peers, listen="127.0.0.1:0", shards=shards) as other,
     ):
         for db in (one, other):
             [reason] = (await until(lambda db=db: db.node.status()["refused_by"])).values()

@@ -108,6 +108,7 @@ def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
     cluster = cluster_of(count=2, tls=True, http=True)
     cluster.start()
     cluster.wait_caught_up()
+    incarnation = int(cluster.status()["n2"]["incarnation"], 16)
     cluster.nodes["n2"].kill()
     node, certs = cluster.nodes["n1"], Certificates(cluster.directory / "certs")
     hello = wire.Hello(
@@ -118,6 +119,7 @@ def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
         "n2",
         target="n1",
         format_highest=FORMAT_HIGHEST,
+        incarnation=incarnation,
         configuration=99,
         configuration_term=HIGH_TERM,
     )

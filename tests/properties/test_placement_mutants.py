@@ -204,11 +204,11 @@ def test_anchor_hash_encoding_without_removal_order_changes_lookups() -> None:
     for id in ("n2", "n5", "n1"):
         placement.remove_node(id)
 
-    twin = AnchorHash.from_bytes(placement.to_bytes())
+    twin = WithoutItsPast.from_bytes(placement.to_bytes())
 
     keys = [f"key-{index}" for index in range(200)]
     assert twin.get_many(keys) != placement.get_many(keys)
-    assert AnchorHash.from_bytes(AnchorHash.to_bytes(placement)).to_bytes() == AnchorHash.to_bytes(twin)
+    assert twin.to_bytes() == placement.to_bytes()
 
 
 class FromScratch(BoundedLoad):

@@ -402,8 +402,8 @@ async def joined_late(first: Any, second: Any) -> AsyncIterator[Any]:
     """Yield a database with the `first` machine, after a node with the `second` has joined it late."""
     a, b, listen = addresses(3)
     async with (
-        aegis.open(node_id="a", peers={"a": a}, listen=listen, state_machine=first) as database,
-        RaftNode(RaftConfig("b", {"a": a, "b": b}), state_machine=second) as node,
+        aegis.open("memory", node_id="a", peers={"a": a}, listen=listen, state_machine=first) as database,
+        RaftNode(RaftConfig("b", {"a": a, "b": b}), "memory", state_machine=second) as node,
     ):
         await node.wait_leader()
         yield database

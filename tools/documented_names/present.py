@@ -3,7 +3,6 @@
 `check.py` runs this in a process of its own for each release.
 """
 
-import dis
 import inspect
 import json
 import re
@@ -65,12 +64,13 @@ def _resolve(path: str) -> Any:
 
 @cache
 def _members(cls: type) -> set[str]:
-    """Return the attributes of a class, and those that its constructors assign."""
+    """Return the attributes of a class, and those that its constructors use."""
     members = set(dir(cls))
     for base in cls.__mro__:
         members.update(vars(base).get("__annotations__", ()))
         if base.__module__.startswith(PACKAGE) and inspect.isfunction(constructor := vars(base).get("__init__")):
-            members.update(each.argval for each in dis.get_instructions(constructor) if each.opname == "STORE_ATTR")
+            with suppress(OSError):  # a generated constructor has no source
+                members.update(re.findall(r"\bself\.(\w+)", inspect.getsource(constructor)))
     return members
 
 

@@ -33,6 +33,8 @@ class Order(Workload):
         keys = [f"{PREFIXES[number % len(PREFIXES)]}/order/{owner}/{number}" for number in range(BURST_WRITES)]
         while True:
             await asyncio.sleep(self.random.uniform(0, 1))
+            if kind is Instances and self.op.is_judging_progress:  # no write ahead of such a call can be withdrawn
+                continue
             with writer.attempt():
                 await self._overtake(writer, target, keys)
 

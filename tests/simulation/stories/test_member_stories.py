@@ -295,16 +295,17 @@ def test_removing_caught_up_voter_is_refused_while_another_lags() -> None:
 
 @pytest.mark.parametrize("order", ["abc", "acb", "bac", "bca", "cab", "cba"])
 def test_initial_voters_form_a_cluster_in_any_order_of_starts(order: str) -> None:
-    """The files of deploy/ give each initial voter the list of peers. The last one even completes a majority."""
+    """The files of deploy/ give each initial voter the list of peers. Two of them then form a majority."""
     first, second, last = order
     cluster = Cluster(3)
     cluster.wipe(second)
     cluster.wipe(last)
     cluster.run(5_000.0)
     cluster.start(second)
+    cluster.run(5_000.0)
+    cluster.start(last)
     cluster.put("k", "1")
 
     cluster.crash(first)
-    cluster.start(last)
 
     assert cluster.get("k") == b"1"

@@ -99,8 +99,8 @@ def test_replaced_late_founder_does_not_elect_a_voter_that_has_never_met_it() ->
     cluster.put("owner", "nobody")
     cluster.run(500.0)
     last_of_a = raft(cluster, "a").log.last_index
+    cluster.start("c")  # which waits for the handshakes of all founders
     cluster.crash("a", losing="nothing")
-    cluster.start("c")
     cluster.put("owner", "somebody")
     cluster.run(500.0)
     grow(cluster, "de")

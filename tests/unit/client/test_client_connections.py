@@ -27,10 +27,10 @@ async def test_client_connected_before_bootstrap_refuses_a_new_cluster(transport
     listen, hidden, first, second = addresses(4)
     options = {"peers": {"n1": first, "n2": second}, "transport": transport}
     async with aegis.connect(f"{scheme}://{listen}", timeout=60) as db:
-        async with aegis.open(node_id="n1", listen=listen, **options):
+        async with aegis.open("memory", node_id="n1", listen=listen, **options):
             await db.status(timeout=60)
-            async with aegis.open(node_id="n2", listen=hidden, advertise=listen, **options):  # no second handshake
-                while not db._dispatcher.connector.identity.cluster_id:
+            async with aegis.open("memory", node_id="n2", listen=hidden, advertise=listen, **options):
+                while not db._dispatcher.connector.identity.cluster_id:  # without a second handshake
                     await db.status(timeout=60)
         while (await db.status())[0].node:
             pass

@@ -27,7 +27,6 @@ def test_monotonic_clock_bounds_the_downtime_unless_a_reboot_is_certain(monkeypa
 
 
 def test_unreadable_file_counts_as_empty_although_the_error_is_no_value_error(monkeypatch):
-    """`DecodeError` extends `ValueError` only since msgspec 0.21."""
     monkeypatch.setattr(msgspec.json, "decode", Mock(side_effect=msgspec.MsgspecError("Input data was truncated")))
 
     downtime = load_downtime(Mock(MemoryStorage, clocks=b""), 7_100, has_remote_clients=False)

@@ -92,14 +92,14 @@ class Nodes:
 
 @pytest.fixture(params=[None, 1], ids=["unsharded", "sharded"])
 def cluster(request, monkeypatch):
-    """A context manager that starts the given founders, and waits for a first write."""
+    """A context manager that starts the founders, and waits for a first write."""
 
     @contextlib.asynccontextmanager
-    async def started(founders=FOUNDERS):
+    async def started():
         nodes = Nodes(request.param)
         monkeypatch.setattr(joining, "TcpDialer", lambda *_, **__: LocalDialer(nodes.ports_for_joins))
         try:
-            for name in founders:
+            for name in FOUNDERS:
                 await nodes.start(name)
             async with nodes.db:
                 await nodes.db.put("kept", "yes", timeout=120)
@@ -208,9 +208,10 @@ def test_join_fails_if_the_peer_link_breaks_before_the_node_has_copied_its_addit
     run(main())
 
 
-def test_restart_of_a_late_founder_does_not_wait_for_its_catch_up(cluster, caplog):
+def test_restart_of_a_joining_node_does_not_wait_for_its_catch_up(cluster, caplog):
     async def main():
-        async with cluster(["n1", "n2"]) as nodes:
+        async with cluster() as nodes:
+            await nodes.remove_and_empty("n3")
             await nodes.join("n3")
             nodes.isolate_after_first_entry("n3")
             await until(lambda: nodes.raft("n3").log.durable)
@@ -243,9 +244,10 @@ def test_node_that_has_just_returned_empty_does_not_count_for_a_second_removal(c
     run(main())
 
 
-def test_joined_leader_knows_the_address_of_a_founder_that_has_not_started(cluster):
+def test_joined_leader_knows_the_address_of_a_founder_that_is_down(cluster):
     async def main():
-        async with cluster(["n1", "n2"]) as nodes:
+        async with cluster() as nodes:
+            await nodes.kill("n3")
             await nodes.join("n4")
             await nodes.joins["n4"]
 

@@ -515,7 +515,10 @@ async def test_members_report_their_advertised_addresses(tmp_path: Path) -> None
         "n3": {"listen": clients[2]},
     }
     databases = await opened(
-        [aegis.open(node_id=name, peers=peers, insecure=True, timeout=60, **more) for name, more in options.items()]
+        [
+            aegis.open("memory", node_id=name, peers=peers, insecure=True, timeout=60, **more)
+            for name, more in options.items()
+        ]
     )
 
     totals = [await each.increment("n") for each in databases]

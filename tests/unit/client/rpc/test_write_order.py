@@ -10,7 +10,6 @@ from aegis_replication.transport.memory_clients import MemoryClientPort
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
-PROMISE = "A client's writes keep their order"
 KEYS = [f"k{number}" for number in range(8)]
 
 
@@ -89,7 +88,7 @@ KINDS = {
 }
 
 
-@pytest.mark.promise(PROMISE)
+@pytest.mark.promise("A client's writes keep their order")
 @pytest.mark.parametrize("abandon", [cancel, time_out])
 @pytest.mark.parametrize("kind", KINDS)
 def test_abandoned_write_does_not_undo_a_later_one(kind, abandon, monkeypatch):

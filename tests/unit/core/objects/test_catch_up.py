@@ -217,13 +217,13 @@ def test_initial_voter_that_has_lost_its_disk_refuses_reads_and_updates(tmp_path
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_initial_voter_with_a_new_directory_serves_alone_until_a_peer_with_data_refuses_it(is_sharded):
+def test_initial_voter_with_a_new_directory_serves_no_objects_and_says_why(is_sharded):
     async def main():
         async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="alone") as db:
             visits = db.crdt("visits", "PNCounter")
-            with pytest.raises(Unavailable, match="hasn't met its peers yet"):
-                await visits.increment(timeout=0.1)
-            assert await visits.value() == 0
+            for call in visits.increment, visits.value:
+                with pytest.raises(Unavailable, match="until it has reached n2, n3"):
+                    await call(timeout=5)
 
             db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True, is_sharded=is_sharded)))
 

@@ -45,12 +45,13 @@ async def test_import_is_durable_idempotent_and_keeps_later_changes(lab, db):
 
 @story(message_bytes=10)
 async def test_transfers_tolerate_retries_and_partial_import_has_no_effect(lab, db):
+    lab.do("a", SET_ID, "add", "rice")  # an empty initial voter would wait for c after its restart
     export = await export_of_a_lost_node(lab, db)
     first, last = decode_export(export)
     lab.answer_to("a", Import("", 1, first))
     lab.restart("a")
     assert lab.answer_to("a", Import("", 1, last))[0] == wire.DROPPED
-    assert await db.crdts() == []
+    assert len(await db.crdts()) == 1
 
     statuses = {lab.answer_to("a", Import("", 2, piece))[0] for piece in (first, first, last, last)}
     answers = [lab.answer_to("a", Export("", 3, position)) for position in (0, 0, 1, 1)]
