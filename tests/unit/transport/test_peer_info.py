@@ -30,6 +30,7 @@ OTHER_THAN_DEFAULT = {
     bytes: b"said",
     EntryId: EntryId(7, 300),
     tuple[int, ...]: (2**63, 7),
+    tuple[str, ...]: ("said",),
     EntryId | None: EntryId(5, 200),
 }
 SAID: Any = {field.name: OTHER_THAN_DEFAULT[field.type] for field in msgspec.structs.fields(PeerInfo)}
