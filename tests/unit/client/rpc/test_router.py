@@ -367,6 +367,22 @@ def test_retry_backoff_grows_up_to_a_limit() -> None:
     run(story())
 
 
+def test_cancelled_writes_that_wait_for_room_do_not_delay_a_deletion() -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        db = cluster.client()
+        await db.put("first", "v")
+        cluster.before = lambda connection, request: (wire.DISK_FULL, "full") if len(request.body) > 1000 else ...
+        puts = [asyncio.ensure_future(db.put(f"k{number}", b"v" * 1_000_000)) for number in range(40)]
+        await asyncio.sleep(0)
+        for each in puts:
+            each.cancel()
+
+        assert await db.delete("first", timeout=5)
+
+    run(story())
+
+
 def test_large_writes_rejected_as_overloaded_are_resent_at_a_limited_rate() -> None:
     async def story() -> None:
         cluster = FakeCluster()
