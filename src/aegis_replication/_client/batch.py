@@ -90,6 +90,8 @@ class WriteBatch:
 
     def delete_prefix(self, prefix: bytes | str) -> Self:
         """Remove all keys that begin with `prefix`. Raises InvalidArgument if it is empty."""
+        if prefix in ("", b""):  # which is often an unset variable
+            raise InvalidArgument('the prefix is empty: to delete all keys, call db.delete_range(start="")')
         self._operations.append(DeleteRange(*range_to_delete(prefix, None, None)))
         return self
 
