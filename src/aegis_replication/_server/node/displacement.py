@@ -5,13 +5,13 @@ two observations count:
 
 * The node has dialed a member, and found there a cluster that has superseded its own by a recovery or a cut. A caller
   proves nothing, since it may be a copy that runs anywhere.
-* This process has founded a cluster alone, and the members of another cluster call it as one of theirs. One caller may
-  be a stale node, so it takes two, or else the only other member. A cluster that has never met this node proves
-  nothing: its operator may have added the wrong address.
+* This process has founded a cluster, and further members of another cluster call it as one of theirs. One caller may be
+  a stale node, so it takes two, or else the only member besides the founders. A cluster that has never met this node
+  proves nothing: its operator may have added the wrong address.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from aegis_replication._base.ids import NodeId
@@ -44,14 +44,14 @@ class Displacement:
             if self._mark.exists() and self._mark.read_bytes().strip() == self._mark_line:
                 raise ConfigError(f"{self._node} doesn't start: {self._describe_second_cluster('other nodes')}")
 
-    def on_called(self, hello: Hello, origin: int) -> None:
-        """Judge a caller of a node that has founded the cluster `origin` in this process, and is still alone in it."""
+    def on_called(self, hello: Hello, origin: int, founders: Collection[NodeId]) -> None:
+        """Judge a caller of a node that has founded the cluster `origin` in this process, which has only `founders`."""
         is_former_member = origin and hello.origin not in (0, origin) and self._node not in hello.unmet_members
-        if not is_former_member or self._node in self._findings:
+        if not is_former_member or hello.node in founders or self._node in self._findings:
             return
         self._callers[hello.node] = hello.origin
         callers = sorted(node for node, theirs in self._callers.items() if theirs == hello.origin)
-        if len(callers) > 1 or hello.member_count == 2:
+        if len(callers) > 1 or hello.member_count == len(founders) + 1:
             if self._mark is not None:
                 replace_file(self._mark, self._mark_line)
             self._record(self._node, self._describe_second_cluster(", ".join(callers)))

@@ -91,6 +91,22 @@ def test_cluster_that_adds_a_sole_founder_by_mistake_does_not_stop_it(callers, m
     run(main())
 
 
+@pytest.mark.parametrize(
+    ("callers", "member_count", "is_stopped"), [("c", 3, True), ("cd", 5, True), ("c", 5, False), ("bc", 4, False)]
+)
+def test_one_of_several_founders_stops_for_the_members_that_had_joined_them(callers, member_count, is_stopped):
+    async def main():
+        first, second = (aegis.open(node_id=name, peers=["a", "b"]) for name in "ab")
+        async with first, second:
+            await first.put("k", "v", consistency="all")
+
+            call(first, *callers, member_count=member_count)
+
+            assert bool(first.node.displacement.reason) == is_stopped
+
+    run(main())
+
+
 def test_callers_do_not_stop_a_node_whose_directory_is_from_an_earlier_start(tmp_path):
     async def main():
         async with aegis.open(tmp_path) as db:
