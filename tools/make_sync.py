@@ -449,7 +449,8 @@ def for_blocking(annotation: str) -> str:
 def copied(method: Function) -> str:
     """The method's own statements without `await`; what isn't a method is asked of the async twin."""
     text = "\n".join(ast.unparse(each) for each in method.body[1:])
-    text = re.sub(r"\bawait |\basync (?=with|for)", "", text).replace("self.timeout", "self._inner.timeout")
+    text = re.sub(r"\bawait |\basync (?=with|for)", "", text)
+    text = re.sub(r"\bself\.(timeout|_dispatcher)\b", r"self._inner.\1", text)
     text = with_translated_modules(text.replace("awaitable_result(", "blocking_result("))
     return textwrap.indent(text, " " * 8)
 

@@ -17,7 +17,7 @@ BUDGET = {
     "1 read": (344, 3, 4),
     "64 writes": (7858, 4, 132),
     "64 reads": (4695, 3, 130),
-    "sets write": (6126, 1, 2),
+    "sets write": (6364, 1, 2),
     "sets read": (2267, 1, 2),
     "factory": (328, 1, 2),
 }

@@ -2,17 +2,16 @@
 
 The documented exceptions for collections, which `DOCUMENTED_CHANGES` shows:
 
-- An object of a subclass comes back as the declared class.
+- An object of a subclass without further fields comes back as the declared class.
 - A tuple in a Sequence field comes back as a list.
 - A pydantic default of another type comes back as the declared type.
-- NaN and infinity come back as None where the type allows None.
 - A time zone comes back as its offset.
 - What isn't a field isn't stored: private attributes and cached properties.
-- A field that is marked `Lossy`, or that its class excludes from comparisons, may change.
+- A field that is marked `Lossy` may change.
 
 For replicated classes:
 
-- A value of another type than annotated, such as an object of a subclass, becomes the annotated type.
+- A list, tuple or set becomes the annotated kind of collection.
 - An aware datetime becomes the same instant in UTC.
 - `__post_init__` runs again. In a logged call, it must change nothing the second time.
 """
@@ -20,7 +19,7 @@ For replicated classes:
 import math
 from collections import Counter
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, time, timedelta, timezone
 from functools import cached_property
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -135,12 +134,25 @@ def used_session() -> Session:
 
 
 DOCUMENTED_CHANGES = [
-    (Animal, Dog("Rex", "boxer"), Animal("Rex")),
-    (list[float | None], [math.nan, math.inf], [None, None]),
     (datetime, datetime(2026, 1, 1, tzinfo=PARIS), datetime(2026, 1, 1, tzinfo=timezone(timedelta(hours=1)))),
     (Session, used_session(), Session()),
-    (Report, Report((1,), (2,)), Report([1], [2])),
+    (Report, Report((1,), [2]), Report([1], [2])),
 ]
+
+
+@pytest.mark.parametrize(
+    ("hint", "written", "why"),
+    [
+        (Animal, Dog("Rex", "boxer"), "Animal lacks this field of Dog"),
+        (list[float | None], [math.nan], "JSON has no NaN or infinity"),
+        (list[float | None], [math.inf], "JSON has no NaN or infinity"),
+        (Report, Report([1], (2,)), "'uncompared'.*tuple would be read back as list"),
+        (dict[str, set[time]], {"open": {time(9, tzinfo=PARIS)}}, "a time would lose its zone"),
+    ],
+)
+def test_a_collection_refuses_what_would_be_lost(hint: Any, written: Any, why: str) -> None:
+    with pytest.raises(aegis.InvalidValue, match=why):
+        Schema[Any]("values/", hint, None).encode(b"key", written)
 
 
 @pytest.mark.parametrize(("hint", "written", "read"), DOCUMENTED_CHANGES)

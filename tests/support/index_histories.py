@@ -1,7 +1,6 @@
 """Seeded histories of calls on an indexed collection, in which each result is compared with SQLite's."""
 
 import asyncio
-import warnings
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
@@ -206,10 +205,12 @@ class History:
             self.log.append(f"  find {where}, reverse={reverse}")
             await self._pages(lambda **page: users.find(where, reverse=reverse, **page), expected)
             assert await resolved(users.count(where)) == len(expected)
-            with warnings.catch_warnings():  # a query may have None for a unique field
-                warnings.filterwarnings("ignore", r"find_one\(\) got None", aegis.LookupWarning)
+            try:
                 first = await resolved(users.find_one(where, reverse=reverse))
-            assert pairs([first] if first else []) == expected[:1]
+            except aegis.LookupWarning:
+                assert None in where.values()  # which identifies no record in a unique index
+            else:
+                assert pairs([first] if first else []) == expected[:1]
 
         return compare
 

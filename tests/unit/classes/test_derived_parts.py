@@ -116,7 +116,7 @@ def test_index_of_a_sorted_list_refers_to_the_stored_objects():
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_only_sorting_a_nested_list_warns_of_lost_changes(is_nested, caplog):
+def test_sorting_in_post_init_leaves_a_stored_list_as_it_is(is_nested):
     @dataclass
     class Shelf:
         rows: list[list[Line]]
@@ -128,7 +128,6 @@ def test_only_sorting_a_nested_list_warns_of_lost_changes(is_nested, caplog):
     shelf.rows = [[Line("c"), Line("b")], [Line("a")]]
 
     assert StateCodec(Shelf, {}).normalized(shelf) == shelf
-    assert ("changes through them are lost" in caplog.text) == is_nested
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

@@ -1127,12 +1127,13 @@ def test_entries_of_an_inner_collection_do_not_hide_a_record_from_the_outer_one(
     inner.put("a", User("a"))
     undo = save()
     inner.delete("a")
-    outer = db.collection("users/", User, indexes=[Index("email")])
-    outer.build_indexes()
+    with sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60) as other:  # one client refuses to declare both
+        outer = other.collection("users/", User, indexes=[Index("email")])
+        outer.build_indexes()
 
-    undo()
+        undo()
 
-    assert (owners(inner, "a"), owners(outer, "a")) == ("a", "vip/a")
+        assert (owners(inner, "a"), owners(outer, "a")) == ("a", "vip/a")
 
 
 @pytest.mark.long

@@ -195,7 +195,7 @@ class Caller:
         self.keys = [f"{self.prefix}{number}" for number in range(10)]
         self.key = self.keys[0]
         self.numbers, self.counter = self.db.collection(self.prefix, int), self.db.crdt(self.key, PNCounter)
-        self.forms = self.db.collection(self.prefix + "forms/", Form, indexes=[BY_TEXT])
+        self.forms = self.db.collection("forms/" + self.prefix, Form, indexes=[BY_TEXT])
         self.lease = self.db.lease(600)
         self.error: aegis.AegisError | None = None
 
@@ -208,7 +208,7 @@ class Caller:
         if self.name == "Collection.update":
             await admin.collection(self.prefix, Form).put("form", Form("a"))
         if "index" in self.name:
-            forms = admin.collection(self.prefix + "forms/", Form, indexes=[BY_TEXT])
+            forms = admin.collection("forms/" + self.prefix, Form, indexes=[BY_TEXT])
             await forms.put("a", Form("a"))
             await forms.build_indexes()
         if "leased" in self.name:
@@ -236,6 +236,7 @@ class Caller:
             )
         return (
             await admin.list(prefix=self.prefix),
+            await admin.list(prefix="forms/" + self.prefix),
             await admin.query(Notes.read, self.key),
             await admin.instance(Notes, self.key).read(""),
             await admin.instance(Forms, self.key).total(Form()),

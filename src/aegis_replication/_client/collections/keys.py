@@ -9,9 +9,9 @@ from uuid import UUID
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication._base.interruptions import raise_unless_own
-from aegis_replication._client.collections.annotations import unaliased
 from aegis_replication._client.collections.codecs import name_of
 from aegis_replication._client.collections.generics import K
+from aegis_replication._values.annotations import unaliased
 from aegis_replication.errors import CorruptKey, InvalidArgument, InvalidValue, UnorderableKey
 from aegis_replication.partition import encoding
 from aegis_replication.state_machine.commands import prefix_end

@@ -7,7 +7,7 @@ from inspect import signature
 from types import UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
-from aegis_replication._client.collections.annotations import (
+from aegis_replication._values.annotations import (
     field_types,
     is_field_info,
     is_model,
@@ -15,7 +15,7 @@ from aegis_replication._client.collections.annotations import (
     parts_of,
     unaliased,
 )
-from aegis_replication._client.collections.field_errors import FieldError, from_pydantic
+from aegis_replication._values.field_errors import FieldError, from_pydantic
 
 QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 

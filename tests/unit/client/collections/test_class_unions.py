@@ -10,7 +10,7 @@ import pytest
 from typing_extensions import TypeAliasType
 
 from aegis_replication._client.collections.codecs import json_codec
-from aegis_replication._client.collections.field_errors import FieldError
+from aegis_replication._values.field_errors import FieldError
 from aegis_replication.errors import InvalidArgument
 from tests.support import variants
 

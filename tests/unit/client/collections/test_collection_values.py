@@ -18,8 +18,8 @@ from pydantic import BaseModel, Field, PositiveInt
 
 import aegis_replication as aegis
 from aegis_replication import sync
-from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication._client.collections.schema import Schema
+from aegis_replication._values.round_trip import RoundTrip
 from tests.support import variants
 from tests.support.typed_values import SECRET, Light, Line, Pin, Wine
 

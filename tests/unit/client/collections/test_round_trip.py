@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from aegis_replication._client.collections.round_trip import RoundTrip, ValueChanged
+from aegis_replication._values.round_trip import RoundTrip, ValueChanged
 
 
 @dataclass

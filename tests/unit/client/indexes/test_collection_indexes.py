@@ -15,6 +15,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
 from aegis_replication._client.collections.indexes import cleanup, lookups, maintenance, statuses, writes
+from aegis_replication._client.declared_prefixes import DeclaredPrefixes
 from aegis_replication._client.rpc.cancelled_writes import InterruptedWrites
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.sharding.layouts import Layout
@@ -530,13 +531,16 @@ async def test_a_miss_is_checked_against_a_status_in_another_shard(db: Any, monk
 @pytest.mark.long
 @one_group
 async def test_collections_with_nested_prefixes_have_separate_indexes(db: aegis.Client, users: Users) -> None:
+    db._dispatcher.prefixes = DeclaredPrefixes()  # as if another client declared the inner one
     archive = db.collection("users/archive/", User, indexes=[BY_EMAIL])
+    db._dispatcher.prefixes = DeclaredPrefixes()
     await archive.build_indexes()
     await archive.put("ada", User("a@x"))
     await users.put("ada", User("a@x"))
 
     assert await declare(db).drop_undeclared_indexes() == ["city:str,age:int", "unique email:str"]
     assert await found(archive, email="a@x") == ["ada"]
+    db._dispatcher.prefixes = DeclaredPrefixes()
     with pytest.raises(aegis.InvalidArgument, match="would contain its own indexes"):
         db.collection("", User, indexes=[BY_EMAIL])
 

@@ -1,9 +1,8 @@
-"""Tests how lookups read their arguments: scans, prefixes, normalized values, warnings, and snapshots of a prefix."""
+"""Tests how lookups read their arguments: scans, prefixes, normalized values, refusals, and snapshots of a prefix."""
 
 import sys
 import warnings
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
@@ -57,12 +56,8 @@ async def scanned(source: Any, *fields: Any, **arguments: Any) -> list[int]:
     return [entry.key async for entry in source.scan(*fields, **arguments)]
 
 
-@contextmanager
-def warns_here(message: str) -> Iterator[None]:
-    """Expect one LookupWarning that is attributed to this file."""
-    with pytest.warns(LookupWarning, match=message) as caught:
-        yield
-    assert [each.filename for each in caught] == [__file__]
+def refused(message: str) -> Any:
+    return pytest.raises(LookupWarning, match=message)
 
 
 def model(hint: Any, **config: Any) -> Any:
@@ -236,31 +231,31 @@ async def test_a_conversion_that_is_no_change_of_spelling_finds_nothing(
     assert await records.find_one(value=asked) is None
 
 
-async def test_a_bound_that_the_field_would_normalize_causes_a_warning(db: aegis.Client) -> None:
+async def test_a_bound_that_the_field_would_normalize_is_refused(db: aegis.Client) -> None:
     kind = model(Lower, str_strip_whitespace=True)
     records = await filled(db, kind, [Index("value")], kind(value="New York"), kind(value="Newcastle"))
 
     assert await scanned(records, value=Interval.prefix("new ")) == [0]
     assert await records.count(value=Interval.prefix("new@")) == 0
-    with warns_here("bounds of an Interval are compared as given"):
-        assert await records.count(value=Interval.prefix("New")) == 0
+    with refused("bounds of an Interval are compared as given"):
+        await records.count(value=Interval.prefix("New"))
     records = await filled(db, kind, [Index("value")])
-    with warns_here("bounds of an Interval are compared as given"):
-        assert [*await records.find(value=Interval.prefix("New"))] == []
+    with refused("bounds of an Interval are compared as given"):
+        await records.find(value=Interval.prefix("New"))
 
 
 # --- warnings ---
 
 
-async def test_find_one_warns_that_none_identifies_no_record(db: aegis.Client) -> None:
+async def test_find_one_refuses_none_as_a_unique_value(db: aegis.Client) -> None:
     users = await filled(db, User, USER_INDEXES, User("York"))
 
     async with db.snapshot() as view, db.transaction() as tx:
         for source in (users, users.within(view), users.within(tx)):
             for fields in ({"token": None}, {"city": "York", "token": None}):
-                with warns_here(r"got None for token, which doesn't identify a record in Index\('token', unique"):
-                    assert (await source.find_one(fields)).key == 0
-    with warnings.catch_warnings(action="error", category=LookupWarning), pytest.raises(LookupWarning):
+                with refused(r"got None for token, which doesn't identify a record in Index\('token', unique"):
+                    await source.find_one(fields)
+    with warnings.catch_warnings(action="ignore", category=LookupWarning), pytest.raises(LookupWarning):
         await users.find_one(token=None)
 
 
@@ -283,7 +278,7 @@ async def test_none_causes_no_warning_where_several_records_are_expected(db: aeg
         (datetime, NAIVE, NOON),
     ],
 )
-async def test_a_datetime_of_the_other_kind_causes_a_warning(
+async def test_a_datetime_of_the_other_kind_is_refused(
     db: aegis.Client, hint: Any, stored: Any, asked: datetime
 ) -> None:
     kind = model(hint) if "pydantic" in f"{hint}" or "Aware" in f"{hint}" else make_dataclass("R", [("value", hint)])
@@ -291,14 +286,14 @@ async def test_a_datetime_of_the_other_kind_causes_a_warning(
     advice = f"give a datetime {'with' if asked is NAIVE else 'without'} a zone"
 
     for value in (asked, Interval(asked), Interval(end=asked)):
-        with warns_here(advice):
-            assert not await records.find(value=value)
-    with warns_here(advice):
-        assert await records.count(value=asked) == 0
+        with refused(advice):
+            await records.find(value=value)
+    with refused(advice):
+        await records.count(value=asked)
     assert not await records.find(value=Interval(end=NOON if asked is NAIVE else NAIVE))
 
 
-async def test_polling_a_datetime_field_rarely_checks_its_kind(db: aegis.Client, monkeypatch: Any) -> None:
+async def test_polling_a_datetime_field_takes_one_more_read_if_empty(db: aegis.Client, monkeypatch: Any) -> None:
     records = await filled(db, make_dataclass("Record", [("value", datetime)]), [Index("value", unique=True)])
     source, reads = mistakes.LiveReads, []
     monkeypatch.setattr(mistakes, "LiveReads", lambda *arguments: reads.append(arguments) or source(*arguments))
@@ -306,11 +301,10 @@ async def test_polling_a_datetime_field_rarely_checks_its_kind(db: aegis.Client,
     for _ in range(20):
         await records.find_one(value=NOON)
 
-    assert len(reads) == 5
+    assert len(reads) == 20
 
 
 async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(mistakes, "COUNTED_FIELDS_MAX", 2)
     monkeypatch.setattr(indexed_ranges, "STATUSES_MAX", 2)
     kind = make_dataclass("Record", [("value", datetime)])
 
@@ -318,7 +312,6 @@ async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypat
         records = await filled(db, kind, [Index("value")], prefix=f"{tenant}/")
         assert await records.find_one(value=NOON) is None
 
-    assert len(mistakes._EMPTY_RESULTS[db._dispatcher]) <= 2
     assert len(db._dispatcher.indexed._statuses) <= 2
 
 
@@ -334,14 +327,14 @@ async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypat
         ("count", "prefix", None),
     ],
 )
-async def test_an_indexed_field_that_is_taken_as_an_argument_causes_a_warning(
+async def test_an_indexed_field_that_is_taken_as_an_argument_is_refused(
     db: aegis.Client, method: str, name: str, value: Any
 ) -> None:
     kind = make_dataclass("Record", [("city", str), (name, int)])
     lookup = getattr(await filled(db, kind, [Index("city", name)], kind("York", 7)), method)
 
-    with warns_here(rf"{method}\(\) takes {name}= as its own argument"):
-        assert await lookup(city="York", **{name: value})
+    with refused(f"{name}= is both an argument of {method}"):
+        await lookup(city="York", **{name: value})
     assert await lookup({"city": "York"}, **{name: value})
     assert await lookup({"city": "York", name: 7})
     assert not await lookup({"city": "York", name: 8})
@@ -349,16 +342,16 @@ async def test_an_indexed_field_that_is_taken_as_an_argument_causes_a_warning(
 
 @variants.quick("transaction")
 @pytest.mark.parametrize("scope", ["snapshot", "transaction"])
-async def test_a_view_warns_about_an_indexed_field_that_is_taken_as_an_argument(db: aegis.Client, scope: str) -> None:
+async def test_a_view_refuses_an_indexed_field_that_is_taken_as_an_argument(db: aegis.Client, scope: str) -> None:
     records = await filled(db, make_dataclass("Record", [("city", str), ("limit", int)]), [Index("city", "limit")])
 
     async with getattr(db, scope)() as source:
-        with warns_here("takes limit= as its own argument"):
+        with refused("limit= is both an argument"):
             await records.within(source).find(city="York", limit=7)
 
 
 @pytest.mark.parametrize("field", ["number", "start"], ids=["plain", "named like an argument"])
-def test_blocking_lookups_warn_about_the_callers_line(field: str) -> None:
+def test_blocking_lookups_refuse_the_same_mistakes(field: str) -> None:
     kind = make_dataclass("Record", [(field, int | None), ("time", datetime)])
     with sync.open() as db:
         records = db.collection("r/", kind, key=int, indexes=[Index(field, unique=True), Index("time")])
@@ -367,15 +360,15 @@ def test_blocking_lookups_warn_about_the_callers_line(field: str) -> None:
 
         with db.snapshot(prefix="r/") as view, db.transaction() as tx:
             for source in (records, records.within(view), records.within(tx)):
-                with warns_here("got None"):
+                with refused("got None"):
                     source.find_one({field: None})
-                with warns_here("time zone"):
-                    assert [*source.scan(time=NAIVE)] == []
+                with refused("time zone"):
+                    list(source.scan(time=NAIVE))
                 assert [each.key for each in source.scan({}, start=0)] == [0]
                 assert source.count({}, start=1) == 0
                 if field == "start":
-                    with warns_here("takes start= as its own argument"):
-                        assert len([*source.scan(start=0)]) == 1
+                    with refused("start= is both an argument"):
+                        list(source.scan(start=0))
 
 
 # --- snapshots ---

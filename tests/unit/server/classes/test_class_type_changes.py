@@ -75,7 +75,7 @@ MISREADINGS = {
     ),
     "unhashable key": (
         ("dict[Item, bytes] = {}", "self.x[Item(1)] = bytes(2**20 + 1)", item("n: int", options="frozen=True")),
-        ("dict[Item, bytes] = {}", "pass", item("n: int", "tags: list[int] = (1,)", "__hash__ = None")),
+        ("dict[Item, bytes] = {}", "pass", item("n: int", "__hash__ = None", options="frozen=True, eq=False")),
     ),
     "factory of the wrong type": (
         ("list[Item] = [Item(1)]", "pass", item("n: int")),

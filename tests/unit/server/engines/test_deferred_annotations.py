@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypedDict  # noqa: TID251
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._client.collections.annotations import field_types
+from aegis_replication._values.annotations import field_types
 from aegis_replication.testing import check_machine
 from tests.support.storage_engines import Add, Count, Tally
 

@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any, Final, TypeAlias, get_origin
 
 from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._values.field_errors import FieldError
 
 Normalizer: TypeAlias = Callable[[Any], Any]
 
@@ -36,6 +37,20 @@ def normalized(normalize: Normalizer, value: object) -> object:
     if result is None or result == value or _converted(normalize, result) != result:
         return value
     return value if _converted(normalize, _NONSENSE) == result else result
+
+
+def assigned_form(convert: Normalizer, name: str, value: object) -> object:
+    """Return the value that an update stores in the field `name`, which has an attrs converter.
+
+    Raises FieldError if the result is no other spelling of `value`, since it is then unknown whether `value` is input
+    or was converted already.
+    """
+    held = normalized(convert, value)
+    if _converted(convert, value) not in (None, held):
+        raise FieldError(
+            name, "its converter would change a finished value again, as a hash does: use transact and put"
+        )
+    return held
 
 
 def _converted(normalize: Normalizer, value: object) -> object:

@@ -5,7 +5,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import is_dataclass
-from datetime import datetime, time
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
@@ -15,8 +15,8 @@ from types import UnionType
 from typing import Any, Final, Union, get_origin
 
 from aegis_replication._base.interruptions import raise_unless_own
-from aegis_replication._client.collections.annotations import field_types, is_model, is_typed_dict, parts_of
-from aegis_replication._client.collections.field_errors import FieldError
+from aegis_replication._values.annotations import field_types, is_model, is_typed_dict, parts_of
+from aegis_replication._values.field_errors import FieldError
 
 _ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 _ABSENT: Final = object()
@@ -30,12 +30,12 @@ _EXCLUDED: Final = "the field is excluded from serialization, so it would be los
 
 
 class Lossy:
-    """Marks a field of a collection's type that need not be read back as it was written.
+    """Marks a field of a stored type that need not be read back as it was written.
 
         class User(BaseModel):
             repeated_password: Annotated[str, aegis.Lossy] = Field(default="", exclude=True)
 
-    Without the mark, a write raises InvalidValue if the field would be dropped or changed.
+    Without the mark, a collection's write or a class's command fails if the field would be dropped or changed.
     """
 
 
@@ -49,6 +49,7 @@ class RoundTrip:
     def __init__(self, kind: Any) -> None:
         parts = parts_of(kind)
         self._kind, self._is_lossy = kind, _is_lossy(kind)
+        self._has_times = any(each is time for each in parts)
         keys = [item for each in parts if is_typed_dict(each) for item in (field_types(each) or {}).items()]
         self._keys, self._lossy_keys = {name for name, _ in keys}, {name for name, hint in keys if _is_lossy(hint)}
         unions = (parts_of(each, in_fields=False) for each in parts if get_origin(each) in (Union, UnionType))
@@ -65,6 +66,8 @@ class RoundTrip:
 
     def check(self, written: Any, read: Any) -> None:
         """Raise ValueChanged unless `read` is equivalent to `written`."""
+        if self._has_times and not self._is_lossy:  # `==` ignores the zone that they lose
+            require_zones_kept(written)
         is_equal = _equal(written, read) if self._trusts_equality else self._has_equal_fields(written, read)
         if not is_equal and not self._is_lossy:
             self._compare(written, read, self._kind)
@@ -107,17 +110,24 @@ class RoundTrip:
         given: Any = type(written)
         found: Any = type(read)
         if (names := _compared_fields(found)) is not None and self._is_compatible_class(given, found):
+            if given is not found and (lost := {*(_compared_fields(given) or ())}.difference(names)):
+                why = f"{found.__name__} lacks this field of {given.__name__}: declare that class, or convert it"
+                raise ValueChanged(min(lost), why)
             before, after = _values(written, names), _values(read, names)
             if given is found and (extras := (before.keys() ^ after.keys()) - {*names}):
                 raise ValueChanged(min(extras), _CHANGED)
             return [(name, each, after.get(name)) for name, each in before.items() if name in after or name in names]
         if isinstance(written, Mapping) and isinstance(read, Mapping) and len(written) == len(read):
             if written.keys() != read.keys():
+                if any(key != key for key in written):
+                    raise ValueChanged("", "a key must be equal to its copy, and a NaN isn't")
                 return [("[...]", *pair) for pair in zip(written.items(), read.items(), strict=True)]
             # Only declared keys are named, because others may be secrets.
             keys = (key for key in written if key not in self._lossy_keys)
             return [(key if key in self._keys else "[...]", written[key], read[key]) for key in keys]
         if isinstance(written, Set) and isinstance(read, Set) and len(written) == len(read):
+            if any(isinstance(each, datetime) for each in written - read):
+                raise ValueChanged("", "a set wouldn't find a local time of a clock change: give the datetime in UTC")
             pairs = zip(sorted(written - read, key=repr), sorted(read - written, key=repr), strict=True)
             return [("[...]", *pair) for pair in pairs]
         is_other_class = (names is not None and _compared_fields(given) is not None) or (
@@ -152,12 +162,31 @@ class RoundTrip:
 
     def _reason(self, written: Any, read: Any) -> str:
         """Return why `written` differs from `read`, and what to do."""
+        if isinstance(written, float) and not math.isfinite(written):
+            return "JSON has no NaN or infinity, so it would be lost: store None or a finite number"
+        if isinstance(written, Mapping | Set) and isinstance(read, Mapping | Set) and len(written) != len(read):
+            return "several keys would be stored as one, or an undeclared one dropped: give the declared keys and type"
         if type(written) is type(read):
             return _MASKED if hasattr(written, "get_secret_value") else _CHANGED
         change = f"{type(written).__name__} would be read back as {type(read).__name__}"
         if any({_class_of(type(written)), _class_of(type(read))} <= union for union in self._unions):
             return f"{change}: give the union's members a distinguishing tag, such as a Literal field"
         return f"{change}: declare the exact type and give a value of that type{_OR_LOSSY}"
+
+
+def require_zones_kept(value: Any) -> None:
+    """Raise ValueChanged for a time of day within `value` whose zone has no fixed offset. No encoding keeps that."""
+    parts: Iterable[Any] = ()
+    if isinstance(value, time) and value.tzinfo and value.utcoffset() is None:
+        raise ValueChanged("", "a time would lose its zone: store the zone's name beside it")
+    if isinstance(value, Mapping):
+        parts = (*value, *value.values())
+    elif isinstance(value, list | tuple | deque | Set):
+        parts = value
+    elif type(value) not in _ATOMS and (names := _compared_fields(value.__class__)):
+        parts = _values(value, names).values()
+    for part in parts:
+        require_zones_kept(part)
 
 
 def _class_of(hint: Any) -> Any:
@@ -203,9 +232,7 @@ def _compared_fields(cls: Any) -> tuple[str, ...] | None:
     """Return the names of the fields that must be preserved; None for a class without fields."""
     if (types := field_types(cls)) is None:
         return None
-    ignored = {name for name, each in getattr(cls, "__dataclass_fields__", {}).items() if not each.compare}
-    ignored |= {each.name for each in getattr(cls, "__attrs_attrs__", ()) if not each.eq}
-    return tuple(name for name, hint in types.items() if name not in ignored and not _is_lossy(hint))
+    return tuple(name for name, hint in types.items() if not _is_lossy(hint))
 
 
 def _values(owner: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -225,9 +252,11 @@ def _equal(written: Any, read: Any) -> bool | None:
 
 
 def _is_documented_change(written: Any, read: Any) -> bool:
-    """Return whether the values differ only because JSON has no NaN, infinity or time zones."""
+    """Return whether the values are the same, although `==` says otherwise, as for a NaN or a converted zone."""
     if isinstance(written, float) and not math.isfinite(written):
-        return read is None or repr(read) == repr(float(written))
+        return repr(read) == repr(float(written))
+    if isinstance(written, datetime) and isinstance(read, datetime) and written.tzinfo and read.tzinfo:
+        return written.astimezone(UTC) == read.astimezone(UTC)
     if isinstance(written, datetime | time) and isinstance(read, datetime | time):
         return written.isoformat() == read.isoformat()
     return isinstance(written, Decimal | complex) and repr(written) == repr(read)

@@ -1,0 +1,230 @@
+"""A command fails, and changes nothing, unless what it stores reads back as it was given."""
+
+# ruff: noqa: RUF012
+
+import enum
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from datetime import date, time
+from decimal import Decimal
+from typing import Annotated
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._classes.api import call
+from aegis_replication._core.services.machines import machine_for
+from aegis_replication.state_machine.base import Failure
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+from tests.unit.classes.test_like_plain_objects import Box, EffectNode
+
+DAY = date(2026, 5, 1)
+NINE_IN_PARIS = time(9, tzinfo=ZoneInfo("Europe/Paris"))
+
+
+class State(enum.Enum):
+    DONE = "done"
+
+
+@dataclass
+class User:
+    name: str
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Admin(User):
+    rights: str = "all"
+
+
+@dataclass
+class Cart:
+    prices: list[int]
+
+    def __post_init__(self):
+        self.total = sum(self.prices)
+
+
+def with_note(user):
+    user.note = "lost"
+    return user
+
+
+def store(value):
+    return lambda box: setattr(box, "held", value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "why"),
+    [
+        (dict[str, int] | None, {DAY: 1}, "date would be read back as str"),
+        (list[str] | None, [UUID(int=1)], "UUID would be read back as str"),
+        (set[str] | None, {Decimal(1)}, "Decimal would be read back as str"),
+        (State | None, "done", "str would be read back as State"),
+        (list[list[int]] | None, [(1, 2)], "tuple would be read back as list"),
+        (User | None, Admin("ada"), "User lacks this field of Admin"),
+        (User | None, with_note(User("ada")), "the change of `note` would be lost"),
+        (list[time] | None, [NINE_IN_PARIS], "a time would lose its zone"),
+    ],
+)
+def test_value_that_would_change_fails_the_command(hint, value, why):
+    box = Box(hint, None)
+
+    assert why in box.change(store(value)).detail[1]
+    box.assert_holds(None)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "stored"),
+    [
+        (tuple[int, ...] | None, [1, 2], (1, 2)),
+        (set[int] | None, [1, 2], {1, 2}),
+        (dict[str, list[int]] | None, defaultdict(list, a=(1,)), {"a": [1]}),
+        (float | None, 1, 1.0),
+        (list[list[int]] | None, [[0]] * 2, [[0], [0]]),
+        (Annotated[str, aegis.Lossy] | None, DAY, "2026-05-01"),
+    ],
+)
+def test_harmless_conversion_is_accepted(hint, value, stored):
+    box = Box(hint, None)
+
+    assert box.change(store(value)) == "None"
+    box.assert_holds(stored)
+
+
+def test_set_with_a_nan_can_still_be_changed():
+    box = Box(set[float], {math.nan})
+
+    assert box.change(lambda held: held.held.add(1.0)) == "None"
+    assert box.look(lambda held: len(held.held)) == "2"
+
+
+def test_derived_attribute_may_be_outdated_but_not_changed():
+    box = Box(list[Cart], [Cart([1])])
+
+    assert box.change(lambda held: held.held[0].prices.append(5)) == "None"
+    assert "`total` would be lost" in box.change(lambda held: setattr(held.held[0], "total", 0)).detail[1]
+
+
+def test_initial_value_is_converted():
+    Box(dict[str, Decimal], {DAY: "0.10"}).assert_holds({"2026-05-01": Decimal("0.10")})
+
+
+def test_failed_command_keeps_the_order_of_a_dict():
+    box = Box(dict[str, int], dict.fromkeys("abc", 0))
+
+    assert type(box.change(lambda held: (held.held.pop("a"), 1 / 0))) is Failure
+
+    assert box.look(lambda held: [*held.held]) == box.change(lambda held: [*held.held]) == "['a', 'b', 'c']"
+    box.node = box.node.restarted()
+    assert box.look(lambda held: [*held.held]) == "['a', 'b', 'c']"
+
+
+class Users(aegis.StateMachine):
+    by_id: dict[int, User] = {}
+    by_name: dict[str, User] = {}
+    history: list[User] = []
+
+    @aegis.command
+    def add(self, user: User, is_indexed: bool = False) -> int:
+        self.by_id[1] = self.by_id[2] = user
+        self.history.append(user)
+        if is_indexed:
+            self.by_name[user.name] = user
+        return len(self.history)
+
+    @aegis.command
+    def remind(self, at: time | None) -> time:
+        return NINE_IN_PARIS
+
+
+def test_only_an_object_in_two_dict_attributes_fails_the_command():
+    node = EffectNode(Users)
+
+    assert "one User is in both Users.by_id and Users.by_name" in node(Users.add, User("ada"), True).detail[1]
+    assert node(Users.add, User("ada")) == 1
+
+
+def test_argument_or_result_that_would_lose_something_is_refused():
+    with pytest.raises(aegis.InvalidCommand, match=r"would lose the field `user\.rights`"):
+        call(Users.add, Admin("ada"))
+    with pytest.raises(aegis.InvalidCommand, match="parameter at: a time would lose its zone"):
+        call(Users.remind, NINE_IN_PARIS)
+
+    assert "the result of remind: a time would lose its zone" in EffectNode(Users)(Users.remind, None).detail[1]
+
+
+def test_class_with_keys_that_can_change_is_refused():
+    @dataclass(unsafe_hash=True)
+    class Key:
+        id: int
+
+    with pytest.raises(aegis.InvalidArgument, match="has a dict whose keys can change"):
+        Box(dict[Key, int], {})
+
+
+def test_constraint_of_pydantic_is_refused_and_one_of_msgspec_is_checked():
+    pydantic = pytest.importorskip("pydantic")
+    line = dataclass(type("Line", (), {"__annotations__": {"count": int}, "count": pydantic.Field(1, gt=0)}))
+
+    for hint in pydantic.PositiveInt, Annotated[int, pydantic.Field(gt=0)], line:
+        with pytest.raises(aegis.InvalidArgument, match="has a constraint of pydantic"):
+            machine_for(type("Shop", (Users,), {"__annotations__": {"held": list[hint]}, "held": []}))
+    assert type(Box(Annotated[int, msgspec.Meta(gt=0)], 1).change(store(0))) is Failure
+
+
+@dataclass(frozen=True)
+class Old:
+    name: str
+
+
+@dataclass(frozen=True)
+class New:
+    name: str
+    credit: int = 0
+
+
+def version(kind):
+    class Accounts(aegis.StateMachine):
+        users: dict[str, kind] = {}
+        ranks: dict[kind, int] = {}
+        recent: list[kind] = []
+
+        @aegis.command
+        def put(self, user: kind) -> None:
+            self.users[user.name], self.recent = user, [*self.recent, user][-2:]
+
+        @aegis.command
+        def rename(self, id: str) -> None:
+            self.users[id] = replace(self.users[id], name="renamed")
+
+        @aegis.command
+        def rank(self, id: str) -> None:
+            self.ranks[self.users.pop(id)] = 1
+
+        @aegis.query
+        def get(self, id: str) -> kind:
+            return self.users[id]
+
+    return Accounts
+
+
+def test_older_class_erases_no_newer_field_and_can_still_replace_an_object_unread(tmp_path):
+    async def main():
+        async with aegis.open(tmp_path, machines=[new := version(New)]) as db:
+            for name in "ada", "bob":
+                await db.machine(new).put(New(name, 500))
+        async with aegis.open(tmp_path, machines=[old := version(Old)]) as db:
+            for command in db.machine(old).rename, db.machine(old).rank:
+                with pytest.raises(aegis.CommandFailed, match="stored fields which this class lacks"):
+                    await command("ada")
+            await db.machine(old).put(Old("bob"))
+        async with aegis.open(tmp_path, machines=[new]) as db:
+            assert [await db.machine(new).get(name) for name in ("ada", "bob")] == [New("ada", 500), New("bob")]
+
+    run(main())
