@@ -39,6 +39,12 @@ def state_of(replica: Replica) -> Delta:
     return Delta.of_parts(type(replica), replica._state_parts())
 
 
+def emit_markers(root: ORMap, markers: Store) -> Delta:
+    """Add the result of `find_markers` to a map, and return the delta."""
+    root._invalidate_caches()
+    return root._emit(root._store_markers(markers, root._store))
+
+
 def with_context(replica: Replica, context: CausalContext) -> Replica:
     """Return a replica that takes over the store and the actor of `replica`, with another causal context."""
     return replica._from_parts(replica._state_parts()._replace(context=context), replica.actor)

@@ -17,14 +17,11 @@ from aegis_replication.vector_clock.values import plain_scalar
 class LWWRegister(TimestampedReplica):
     """A last-writer-wins register. Writes are ordered by timestamp, then by a logical counter, then by their bytes.
 
-        register = LWWRegister("node-1", clock=time.time)
-
-    If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp. Without
-    either, the register is deterministic, and the winner doesn't depend on time.
+    A write without a timestamp gets the time of `clock`, by default the system's. With `clock=None`, the winner of two
+    concurrent writes doesn't depend on time.
 
     A local write always takes effect. If its timestamp isn't above the stored one (a slow clock, or two writes in one
-    tick), it gets the stored timestamp with the logical counter incremented. The register also accepts writes without
-    an actor id.
+    tick), it gets the stored timestamp with the logical counter incremented. The register needs no actor id.
     """
 
     __slots__ = ()

@@ -55,7 +55,6 @@ from tests.support import variants
         lambda: GCounter("a").increment(-1),
         lambda: GCounter("a").increment(True),
         lambda: GCounter("a").increment(2**63),
-        lambda: GCounter().increment(),
         lambda: BoundedCounter("a", bound=1.5),  # type: ignore[arg-type]
         lambda: BoundedCounter("a").transfer("a", 1),
         lambda: LWWRegister().set("x", -1),
@@ -73,7 +72,6 @@ from tests.support import variants
         lambda: ORSet("a").add(["x"]),
         lambda: ORSet("a").add(("x", 1.0)),
         lambda: ORSet("a").add("\ud800"),
-        lambda: ORSet().add("x"),
         lambda: LWWMap("a").set(None, 1),
         lambda: LWWMap("a").set("k", 1, -1),
         lambda: ORMap("a").at("k", GCounter),

@@ -1,5 +1,7 @@
 """With `clock=`, the later of two concurrent writes wins."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from aegis_replication.crdt import LWWMap, LWWRegister, ORMap
@@ -40,12 +42,24 @@ def test_a_later_removal_wins():
 def test_copies_keep_the_clock_and_bytes_do_not():
     original = LWWRegister("a", clock=lambda: NOW)
     encoded = original.to_bytes()
-    copies = [original.copy("b"), LWWRegister.from_bytes(encoded, clock=lambda: 2), LWWRegister.from_bytes(encoded)]
+    copies = [original.copy("b"), *(LWWRegister.from_bytes(encoded, clock=clock) for clock in (lambda: 2, None))]
 
     for copy in copies:
         copy.set("v")
 
     assert [copy.timestamp for copy in copies] == [1_800_000_000_250, 2_000, 0]
+
+
+@pytest.mark.parametrize("load", [lambda: LWWMap("b"), lambda: LWWMap.from_bytes(LWWMap().to_bytes(), "b")])
+def test_later_write_wins_by_default(load, monkeypatch):
+    times = iter([NOW, NOW + 1])
+    monkeypatch.setattr("aegis_replication.crdt.timestamped.time", SimpleNamespace(time=times.__next__))
+    here, there = LWWMap("a"), load()
+
+    here.set("address", "Zurich")
+    here.merge(there.set("address", "Aachen"))
+
+    assert here["address"] == "Aachen"
 
 
 def test_an_explicit_timestamp_overrides_the_clock():

@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication.crdt import CausalContext, Delta, List, ORMap, Text, _rope, fugue
 from aegis_replication.crdt.fugue import LEFT, RIGHT, ROOT, Erase, Run
+from aegis_replication.errors import ContextTooOld
 
 
 @pytest.fixture(autouse=True)
@@ -56,10 +57,14 @@ def run_history(seed):
         if random.random() < 0.03:
             deltas.append(document.remove("inner"))
             continue
-        if at + 2 <= len(shown) and random.random() < 0.4:
-            delta, expected = text.delete(at, 2, context=read), shown[:at] + shown[at + 2 :]
-        else:
-            delta, expected = text.insert(at, new, context=read), shown[:at] + new + shown[at:]
+        try:
+            if at + 2 <= len(shown) and random.random() < 0.4:
+                delta, expected = text.delete(at, 2, context=read), shown[:at] + shown[at + 2 :]
+            else:
+                delta, expected = text.insert(at, new, context=read), shown[:at] + new + shown[at:]
+        except ContextTooOld:
+            assert read != contexts[-1]
+            continue
         deltas.append(delta)
         assert traversed(text, read.copy().merge(delta.context)) == expected, (seed, step)
     return deltas

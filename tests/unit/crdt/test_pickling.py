@@ -5,11 +5,9 @@ import io
 import pickle  # noqa: TID251  # users' programs pickle
 import threading
 import time
-from collections import deque
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -70,11 +68,6 @@ class Device:
 
     def __call__(self):
         return 100.0
-
-    def __read(self):
-        return 100.0
-
-    renamed = __read
 
     @classmethod
     def now(cls):
@@ -225,22 +218,10 @@ def test_subclass_with_its_own_state_keeps_a_clock_that_refers_to_it():
     assert (sent.title, peer.value()) == ("note", "later")
 
 
-@pytest.mark.parametrize(
-    "clock",
-    [lambda: 1.0, partial(lambda: 1.0), Device(threading.Lock()).__call__, Device(deque([time])), Mock(return_value=1)],
-)
-def test_replica_is_pickled_without_a_clock_that_pickle_refuses(clock):
-    replica = LWWMap("a", clock=clock)
-    replica.set("key", 1)
-
-    assert pickled(replica) == replica
-
-
-def test_replica_loads_if_its_clock_is_a_method_that_its_name_does_not_find():
-    replica = LWWRegister("a", clock=Device().renamed)
-    replica.set(1)
-
-    assert pickled(replica) == replica
+@pytest.mark.parametrize("clock", [lambda: 1.0, Device(threading.Lock()).__call__])
+def test_replica_whose_clock_pickle_refuses_is_not_pickled_without_it(clock):
+    with pytest.raises((pickle.PicklingError, TypeError)):
+        pickle.dumps(LWWMap("a", clock=clock))
 
 
 @pytest.mark.parametrize("part", [int | None, tuple[int, ...], NotImplemented])

@@ -1,7 +1,6 @@
 """Tests of actor retirement: retired actors don't grow the state, and misuse of their ids raises a typed error."""
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -258,51 +257,32 @@ def test_collected_counter_with_a_huge_sum_can_be_loaded(kind: Any) -> None:
     assert kind.from_bytes(counter.to_bytes()).value() == 2**63
 
 
-@pytest.mark.parametrize("late", ["delta", "state"])
-def test_new_replica_catches_up_after_merging_data_from_before_a_collection(late: str) -> None:
-    text, new = Text("a"), Text("new")
-    old = {"delta": text.append("a")}
-    text.append("b")
-    old["state"] = text.delta()
-    text.collect(text.context())
-    new.merge(text.append("c"))
-    with pytest.warns(RuntimeWarning) if late == "delta" else nullcontext():
-        new.merge(old[late])
+@pytest.mark.parametrize("kind", [Text, ResettableCounter, LWWMap])
+def test_new_replica_refuses_deltas_after_a_collection_until_it_merges_a_full_state(kind: Any) -> None:
+    updates = {Text: lambda each: each.append("a"), LWWMap: lambda each: each.set(each.actor, 1)}
+    update = updates.get(kind) or kind.increment
+    source, new = kind("a"), kind("new")
+    old = update(kind("b"))
+    source.merge(old)
+    source.collect(source.context())
 
-    new.merge(text.delta(new.context()))
+    with pytest.raises(BehindStableCut, match="must merge a full state"):
+        new.merge(update(source))
+    new.merge(source)
+    new.merge(old)
 
-    assert (new.value(), new.digest()) == ("abc", text.digest())
-
-
-def test_new_replica_warns_of_deltas_from_before_a_collection_until_it_merges_a_full_state() -> None:
-    counter, new = ResettableCounter("a"), ResettableCounter("new")
-    old = [ResettableCounter(actor).increment(10) for actor in "bc"]
-    counter.merge(old[0].join(old[1]))
-    counter.collect(counter.context())
-    new.merge(counter.increment())
-
-    for delta in old:
-        with pytest.warns(RuntimeWarning, match="merge the full state"):
-            new.merge(delta)
-    assert new.value() == 21
-    new.merge(counter)
-    new.merge(old[0])
-
-    assert new == counter
+    assert new == source
 
 
-def test_new_replica_does_not_remove_a_write_that_was_joined_with_a_collected_removal() -> None:
-    here, new = LWWMap("here"), LWWMap("new")
-    old = here.set("x", 1).join(here.remove("x"))
-    here.collect(here.context())
-    new.merge(here.set("y", 1))
+def test_new_set_accepts_deltas_after_a_collection_because_it_has_no_garbage() -> None:
+    source, new = ORSet("a"), ORSet("new")
+    old = source.add("x")
+    source.collect(source.context())
 
-    with pytest.warns(RuntimeWarning, match="merge the full state"):
-        new.merge(old.join(here.set("x", 2)))
-    here.merge(new)
-    new.merge(here)
+    new.merge(source.add("y"))
+    new.merge(old)
 
-    assert here.value() == new.value() == {"x": 2, "y": 1}
+    assert new.value() == {"x", "y"}
 
 
 def test_new_replica_of_a_type_without_garbage_merges_deltas_from_before_a_collection() -> None:

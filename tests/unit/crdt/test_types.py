@@ -29,7 +29,7 @@ from aegis_replication.crdt import (
     Text,
     TwoPSet,
 )
-from aegis_replication.errors import InsufficientRights, InvalidArgument
+from aegis_replication.errors import InsufficientRights
 from aegis_replication.vector_clock import HybridTimestamp
 
 
@@ -430,11 +430,15 @@ def test_grow_only_values_keep_writes_concurrent_with_key_removal() -> None:
     assert a.value() == b.value() == {"tags": {"x"}, "best": 7, "least": 12}
 
 
-def test_map_without_actor_id_rejects_writes() -> None:
+def test_objects_in_a_map_share_the_actor_id_that_it_draws() -> None:
     entries = ORMap()
+    views = entries.at("a", ResettableCounter), entries.at("b", ORMap).at("c", ResettableCounter)
 
-    with pytest.raises(InvalidArgument, match="has no actor id, so it can only merge"):
-        entries.at("k", LWWRegister).set("v", 1)
+    for view in 2 * views:
+        view.increment()
+
+    assert [*entries.context().actors] == [entries.actor] == [*{view.actor for view in views}]
+    assert entries.value() == {"a": 2, "b": {"c": 2}}
 
 
 def test_removed_keys_are_freed_unless_a_handle_is_held() -> None:
@@ -452,14 +456,26 @@ def test_removed_keys_are_freed_unless_a_handle_is_held() -> None:
     assert entries.value() == {"held": {"y"}}
 
 
-def test_copy_and_deepcopy_give_read_only_replicas() -> None:
-    elements = ORSet("a")
-    elements.add("x")
+def test_copy_and_deepcopy_write_under_their_own_actor_ids() -> None:
+    counter = GCounter("a")
+    counter.increment()
 
-    for twin in (copy.copy(elements), copy.deepcopy(elements)):
-        assert twin == elements
-        with pytest.raises(InvalidArgument, match="can only merge"):
-            twin.add("y")
+    for twin in (copy.copy(counter), copy.deepcopy(counter)):
+        assert twin.actor is None
+        counter.merge(twin.increment())
+
+    assert counter.value() == 3
+
+
+def test_restarted_replica_without_an_actor_id_loses_no_update() -> None:
+    server = GCounter("server")
+
+    for visits in 5, 3:
+        counter = GCounter()
+        for _ in range(visits):
+            server.merge(counter.increment())
+
+    assert server.value() == 8
 
 
 def test_set_if_newer_keeps_newest_write_in_any_order() -> None:
@@ -538,11 +554,22 @@ def test_watcher_can_remove_the_key_that_was_merged() -> None:
 
 def test_removed_inner_map_is_freed() -> None:
     entries = ORMap("a")
-    entries.at("outer", ORMap).at("text", Text).append("x")
+    entries.at("outer", ORMap).at("tags", ORSet).add("x")
 
     entries.remove("outer")
 
     assert not entries.has_field("outer", ORMap)
+
+
+def test_removed_text_leaves_only_a_marker_until_a_collection() -> None:
+    entries = ORMap("a")
+    entries.at("outer", ORMap).at("text", Text).append("a secret")
+
+    entries.remove("outer")
+
+    assert ("outer" in entries, entries.value(), b"secret" in entries.to_bytes()) == (False, {}, False)
+    entries.collect(entries.context())
+    assert not entries.delta().store
 
 
 def test_local_update_reaches_the_innermost_watcher_first_with_a_delta_of_its_type() -> None:

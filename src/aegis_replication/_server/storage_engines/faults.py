@@ -1,7 +1,10 @@
 """Turns whatever an engine raises into an ordinary error."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import ParamSpec, TypeVar
+
+from aegis_replication._base.determinism import run_replicated
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -10,6 +13,8 @@ _R = TypeVar("_R")
 def guarded(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Return `function`, but with a RuntimeError in place of each exception that its caller would misread.
 
+    It runs as code that every replica runs; see `determinism`.
+
     No signal handler runs in an engine's thread, so SystemExit is a fault there like a panic, and must not end the
     event loop. A StopIteration would pass for the end of a snapshot's pieces.
     """
@@ -17,7 +22,7 @@ def guarded(function: Callable[_P, _R]) -> Callable[_P, _R]:
     def call(*arguments: _P.args, **keywords: _P.kwargs) -> _R:
         """Call `function`."""
         try:
-            return function(*arguments, **keywords)
+            return run_replicated(partial(function, *arguments, **keywords))
         except BaseException as error:
             if isinstance(error, Exception) and not isinstance(error, StopIteration):
                 raise
