@@ -61,7 +61,7 @@ def work_of(lab, command):
     return sum(lab.machine.apply_in_steps(lab.entry(command)))
 
 
-@pytest.mark.promise("A key whose ttl has ended is absent for every write")
+@pytest.mark.promise("A key whose ttl has ended is absent")
 @pytest.mark.parametrize("store", STORES)
 def test_command_has_the_same_effect_on_an_ended_key_as_after_its_tick(store):
     for command in COMMANDS:

@@ -49,7 +49,7 @@ def test_summary_ends_after_16_mebibytes(machine):
 
 
 def test_page_of_keys_ends_after_16_mebibytes_of_values(machine):
-    assert machine._range_keys(Keys()) == (KEYS[:16], b"15\0")
+    assert machine.query(encode_query(Keys())) == (KEYS[:16], b"15\0")
 
 
 def test_range_check_takes_a_whole_step_for_4_mebibytes(machine):

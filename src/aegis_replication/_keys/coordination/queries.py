@@ -9,6 +9,7 @@ from itertools import chain, islice, takewhile
 from typing import Any, Final
 
 from aegis_replication._keys.coordination.history import History
+from aegis_replication._keys.coordination.live_keys import LiveKeys
 from aegis_replication._keys.coordination.state import (
     NOT_TRACKED,
     HistoricalStoreView,
@@ -89,6 +90,9 @@ class TrackingQueries:
                 break
             items.append((key, item))
             size += len(key) + len(item[0])
+        if not query.at and state.has_due_keys(self._machine.now_ms):  # a past revision keeps its keys
+            has_ended = LiveKeys(self._machine).has_ended
+            items = [each for each in items if not has_ended(*each)]
         ancestry, span = state.history.ancestry, (query.start, query.end)
         if query.limit or not ancestry.origins:
             return Selection(self._header(), items, cursor)

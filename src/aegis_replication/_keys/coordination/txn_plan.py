@@ -68,8 +68,8 @@ def apply_txn(machine: TrackingMachine, transact: Callable[[Iterable[Operation],
     return plan.result(outcomes)
 
 
-def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
-    """Execute a Txn as a query. Beyond QUERY_ROWS_MAX, the result has the error "too_large"."""
+def answer_txn(machine: TrackingMachine, txn: Txn, *, needs_log: bool = False) -> TxnResult | Failure:
+    """Execute a Txn as a query. Beyond QUERY_ROWS_MAX, or if it `needs_log`, the result has the error "too_large"."""
     if not txn.is_read_only:
         return Failure(INVALID, "a Txn that writes is not a query: send it as a command")
     if machine.tracked is None:
@@ -77,7 +77,7 @@ def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
     plan = TxnPlan(machine, machine.tracked, is_query=True)
     steps, rows = plan.build(txn), 0
     try:
-        while rows <= QUERY_ROWS_MAX:
+        while rows <= QUERY_ROWS_MAX and not needs_log:
             rows += next(steps)
     except StopIteration as end:
         return plan.result(end.value)
