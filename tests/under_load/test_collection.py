@@ -56,9 +56,9 @@ def test_garbage_is_removed_from_an_object_that_keeps_changing():
 
             async with busy_writer(write, writes_max=400, callers=2, write_ms=0, iteration_ms=100) as writer:
                 (stored,) = objects.values()
-                await writer.until(lambda: stored.lifecycle.fence)
-                fenced_bytes = stored.likely_bytes
-                await writer.until(lambda: stored.likely_bytes < fenced_bytes)
+                sizes = []
+                await writer.until(lambda: sizes.append(stored.likely_bytes) or sizes[-1] < max(sizes) / 2)
+                assert stored.lifecycle.fence
 
     run(main())
 

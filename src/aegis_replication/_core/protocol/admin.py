@@ -92,6 +92,7 @@ class MemberList(msgspec.Struct, frozen=True):
     format: int = 1  # of the log and snapshots; rises by itself when all members know the next one
     settings: ClusterSettings | None = None  # None: no cluster setting was ever set
     machines: tuple[str, ...] = ()  # the names of the leader's state machine and classes
+    dismissed: dict[NodeId, str] = {}  # why the leader has removed learners whose data directories can't return
 
     def find(self, node: NodeId) -> MemberRow | None:
         """Return the row of `node`, or None if it isn't a member."""

@@ -1,0 +1,167 @@
+"""The updates of a lost node bring back no removed data, neither by its return nor by an import."""
+
+import asyncio
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.crdt import LWWMap, ORMap, ORSet, ResettableCounter, RWSet
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+pytestmark = pytest.mark.long
+
+NUMBERS = range(80)  # enough garbage for a collection
+COLLECTION_SECONDS = 80
+
+
+async def lose(cluster, node):
+    await cluster.kill(node)
+    cluster.heal()
+    await asyncio.sleep(2)
+    await cluster.client().remove_node(node)
+
+
+async def bring_back(cluster, node):
+    await cluster.start(node)
+    await cluster.client().add_node(node, f"{node}.invalid:1", timeout=10)
+    await asyncio.sleep(5)
+
+
+def handles(cluster, node):
+    """Return a map, a set and a nested map, whose removals leave tombstones."""
+    db = cluster.client()
+    nested = db.crdt("site", ORMap, node=node).at("tokens", LWWMap)
+    return db.crdt("tokens", LWWMap, node=node), db.crdt("admins", RWSet, node=node), nested
+
+
+async def export_before_a_collection(cluster):
+    """Lose n3 with late updates, and return its export once the others have collected later removals."""
+    tokens, admins, nested = handles(cluster, "n1")
+    likes = cluster.client().crdt("likes", ResettableCounter, node="n1")
+    for each in tokens, nested:
+        await each.update(dict.fromkeys(NUMBERS, "valid"), consistency="all")
+    await asyncio.gather(*(admins.add(number, consistency="all") for number in NUMBERS))
+    await likes.increment(consistency="all")
+    cluster.partition(["n3"])
+    late, db = handles(cluster, "n3"), cluster.client()
+    await asyncio.gather(late[0].set(0, "renewed"), late[1].add(0), late[2].set(0, "renewed"))
+    await db.crdt("cart", ORSet, node="n3").add("milk")
+    await db.crdt("likes", ResettableCounter, node="n3").increment(5)
+    export = await db.export_crdts(node="n3", consistency="one")
+    await lose(cluster, "n3")
+    for number in NUMBERS:
+        await asyncio.gather(tokens.remove(number), admins.remove(number), nested.remove(number))
+    await asyncio.sleep(COLLECTION_SECONDS)
+    return export
+
+
+def test_import_names_the_objects_that_would_revive_data_and_merges_the_others():
+    async def main():
+        async with aegis.LocalCluster(3, timeout=30) as cluster:
+            export, db = await export_before_a_collection(cluster), cluster.client()
+
+            for _ in range(2):
+                with pytest.raises(aegis.InvalidArgument, match="imported except 'admins', 'site', 'tokens'\\. "):
+                    await db.import_crdts(export, node="n1")
+            await asyncio.sleep(5)
+
+            for node in "n1", "n2":
+                assert not any([await each.value() for each in handles(cluster, node)])
+                assert await db.crdt("cart", ORSet, node=node).value() == {"milk"}
+                assert await db.crdt("likes", ResettableCounter, node=node).value() == 6
+
+    run(main())
+
+
+def test_node_that_has_missed_a_collection_is_refused_with_the_reason_and_does_not_stay_a_learner():
+    async def main():
+        async with aegis.LocalCluster(3, timeout=30) as cluster:
+            await export_before_a_collection(cluster)
+
+            with pytest.raises(aegis.Refused, match=r"n3 was unreachable at its removal.*import the file"):
+                await bring_back(cluster, "n3")
+            await asyncio.sleep(2)
+
+            assert [row.node for row in (await cluster.client().members()).members] == ["n1", "n2"]
+            assert not any([await each.value() for each in handles(cluster, "n1")])
+
+    run(main())
+
+
+def test_node_that_has_missed_no_collection_returns_with_its_updates():
+    async def main():
+        async with aegis.LocalCluster(3, timeout=30) as cluster:
+            await cluster.client().crdt("cart", ORSet).add("tea", consistency="all")
+            cluster.partition(["n3"])
+            await cluster.client().crdt("cart", ORSet, node="n3").add("milk")
+            await lose(cluster, "n3")
+
+            await bring_back(cluster, "n3")
+
+            assert await cluster.client().crdt("cart", ORSet, node="n1").value() == {"tea", "milk"}
+
+    run(main())
+
+
+def test_node_that_was_lost_before_three_others_is_refused_after_any_collection():
+    async def main():
+        async with aegis.LocalCluster(2, timeout=30) as cluster:
+            node = await cluster.add_node()
+            await cluster.client().crdt("cart", ORSet, node=node).add("deleted", consistency="all")
+            await lose(cluster, node)
+            await cluster.client().crdt("cart", ORSet, node="n1").delete_object()
+            for _ in range(3):
+                await lose(cluster, await cluster.add_node())
+            await cluster.client().crdt("other", ORSet, node="n1").add("x")
+            await asyncio.sleep(10)
+
+            with pytest.raises(aegis.Refused, match="unreachable at its removal"):
+                await bring_back(cluster, node)
+
+    run(main())
+
+
+def test_short_runs_collect_the_garbage_of_a_counter(tmp_path):
+    async def main():
+        for _ in range(60):
+            async with aegis.open(tmp_path) as db:
+                await db.crdt("runs", "PNCounter").increment()
+                read = await db.crdt("runs", "PNCounter").read()
+
+        assert (read.value, len(read.context.actors) < 30) == (60, True)
+
+    run(main())
+
+
+def test_short_runs_can_import_from_a_running_cluster_again_after_a_deletion(tmp_path):
+    async def main():
+        async with aegis.open(tmp_path / "server") as server:
+            for number in range(4):
+                await server.crdt(f"order/{number}", ORSet).add("tea")
+                async with aegis.open(tmp_path / "job") as db:
+                    await asyncio.sleep(0.2)
+                    await db.import_crdts(await server.export_crdts())
+                    assert await db.crdt(f"order/{number}", ORSet).value() == {"tea"}
+                    await db.crdt(f"order/{number}", ORSet).delete_object()
+
+    run(main())
+
+
+def test_first_update_of_a_cluster_is_handed_over_although_the_leader_knows_of_no_object():
+    async def main():
+        async with aegis.LocalCluster(3, timeout=30) as cluster:
+            db = cluster.client()
+            await asyncio.sleep(2)
+            leader = (await db.members()).leader
+            node = min({"n1", "n2", "n3"} - {leader})
+            cluster.partition([node])
+            await db.crdt("cart", ORSet, node=node).add("milk")
+            asyncio.get_running_loop().call_later(0.6, cluster.heal)
+
+            await db.remove_node(node)
+            await cluster.kill(node)
+
+            assert await cluster.client().crdt("cart", ORSet, node=leader).value() == {"milk"}
+
+    run(main())
