@@ -43,7 +43,7 @@ def list_(*, exact: Flag = False, root: Root = "queues", options: ClientOptions 
     Parameters
     ----------
     exact
-        Count all jobs. By default, counting stops at 10,000 due, 10,000 delayed and 10,000 dead jobs of a queue.
+        Read all due jobs. By default, a claimed job behind a queue's first 10,000 waiting ones counts as waiting.
     """
 
     async def read(db: Client) -> dict[str, QueueStats]:
@@ -58,7 +58,7 @@ def list_(*, exact: Flag = False, root: Root = "queues", options: ClientOptions 
     titles = {"oldest_age_s": "oldest (s)", "longest_claim_s": "longest claim (s)"}
     print_rows([dict(zip(columns, row, strict=True)) for row in rows], options.output, columns=columns, titles=titles)
     if not all(each.is_exact for each in found.values()):
-        say("aegis: the figures of a large queue are lower bounds: add --exact to count all jobs")
+        say("aegis: in a large queue, some jobs that count as waiting may be claimed: add --exact to read them all")
 
 
 @subcommand(app, "aegis queue jobs mail", "aegis queue jobs mail --state claimed --limit 20 -o jsonl")

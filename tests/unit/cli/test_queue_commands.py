@@ -170,7 +170,7 @@ def test_clear_deletes_jobs_only_after_confirmation(aegis: Any, served: sync.Cli
     assert (mail.list_jobs().items, mail.find("dead").state) == ((), "dead")
 
 
-def test_list_marks_lower_bounds_and_counts_all_with_exact(
+def test_list_counts_all_jobs_and_says_if_it_has_not_read_them(
     aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aegis_replication._client.queues.inspection.COUNTED_MAX", 2)
@@ -179,7 +179,7 @@ def test_list_marks_lower_bounds_and_counts_all_with_exact(
 
     bounded, exact = aegis("queue", "-o", "json"), aegis("queue", "--exact", "-o", "json")
 
-    assert [(each.json[0]["waiting"], each.json[0]["exact"]) for each in (bounded, exact)] == [(2, False), (3, True)]
+    assert [(each.json[0]["waiting"], each.json[0]["exact"]) for each in (bounded, exact)] == [(3, False), (3, True)]
     assert ("add --exact" in bounded.err, exact.err) == (True, "")
 
 

@@ -12,7 +12,7 @@ from aegis_replication._client.queues import inspection, search
 from aegis_replication._client.rpc import groups
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication.state_machine.commands import Count, Range
+from aegis_replication.state_machine.commands import Range
 from tests.support import variants
 from tests.support.queue_stories import (  # noqa: F401
     LAYOUTS,
@@ -348,17 +348,16 @@ async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
 
 @pytest.mark.long
 @story(layouts=LAYOUTS)
-async def test_stats_stops_at_its_bound_and_says_so(cluster, db):
+async def test_stats_counts_all_jobs_but_reads_only_some(cluster, db):
     queue = db.queue("q", int)
     with patch.object(inspection, "COUNTED_MAX", 3):
         for prefix in (JOBS + bytes(8), JOBS + (2**42).to_bytes(8), b"queues/{q}/dead/"):
-            for size, expected in ((3, (3, True)), (20, (3, False))):
+            for size in (3, 20):
                 await asyncio.gather(*[db.put(prefix + bytes([number]), b"1") for number in range(size)])
                 with recorded_reads() as queries:
                     stats = await queue.stats()
-                assert (stats.waiting + stats.dead, stats.is_exact) == expected
+                assert (stats.waiting + stats.dead, stats.is_exact) == (size, size == 3 or prefix != JOBS + bytes(8))
                 assert len(queries) <= 6
-                assert Count not in map(type, queries)
             stats = await queue.stats(exact=True)
             assert (stats.waiting + stats.dead, stats.is_exact) == (20, True)
             await db.delete_range(prefix=prefix)
