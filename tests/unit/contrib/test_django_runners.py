@@ -8,26 +8,32 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from aegis_replication import testing
+from aegis_replication.contrib import client_for
 from aegis_replication.contrib.django import _settings, client
 from aegis_replication.errors import Unusable
 
 pytestmark = pytest.mark.usefixtures("django_project")
 
 
-@pytest.mark.parametrize(
-    ("package", "settings", "count"),
-    [("tool", {}, 1), ("tool", {"AEGIS_TEST_LOCATION": "memory://"}, 0), ("django", {}, 0), ("pytest", {}, 0)],
-)
-def test_only_an_unknown_command_named_test_is_warned(package, settings, count, tmp_path, monkeypatch, caplog):
-    _settings._warn_of_memory.cache_clear()
-    monkeypatch.setattr(sys, "argv", [f"/lib/{package}/__main__.py", "test"])
-    if package != "pytest":
+@pytest.mark.parametrize("sign", ["setting", "command", "loading", "pytest", None])
+def test_command_named_test_is_refused_unless_it_is_known_to_run_tests(sign, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["/lib/shop/__main__.py", "test"])
+    monkeypatch.setattr(_settings.apps, "ready", sign != "loading")
+    for name in "test", "testserver":
+        monkeypatch.delitem(sys.modules, f"django.core.management.commands.{name}", raising=False)
+    if sign == "command":
+        monkeypatch.setitem(sys.modules, "django.core.management.commands.test", Mock())
+    if sign != "pytest":
         monkeypatch.delenv("PYTEST_VERSION")
 
-    with override_settings(AEGIS_LOCATION=tmp_path, **settings):
-        assert client() is client()
-
-    assert caplog.text.count("taken for Django's tests") == count
+    with override_settings(
+        AEGIS_LOCATION=tmp_path, **({"AEGIS_TEST_LOCATION": "memory://"} if sign == "setting" else {})
+    ):
+        if sign:
+            assert client() is client_for("memory://")
+        else:
+            with pytest.raises(ImproperlyConfigured, match="this one isn't Django's"):
+                client()
 
 
 def test_pytest_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch):

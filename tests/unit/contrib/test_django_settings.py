@@ -15,7 +15,7 @@ from django.test.runner import DiscoverRunner
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from aegis_replication.contrib import client_for
-from aegis_replication.contrib.django import _settings, clear_test_data, client
+from aegis_replication.contrib.django import clear_test_data, client
 from aegis_replication.contrib.django.sessions import SessionStore
 from aegis_replication.errors import Unusable
 from tests.support.free_ports import NOBODY
@@ -186,22 +186,20 @@ def test_clear_test_data_keeps_the_data_of_other_sites():
 @pytest.mark.usefixtures("outside_pytest")
 @pytest.mark.parametrize("is_allowed", [False, True])
 @pytest.mark.parametrize("argv", [["python -m unittest"], ["manage.py", "testserver"]])
-def test_other_runners_warn_once_of_real_data_unless_it_is_allowed(argv, is_allowed, tmp_path, monkeypatch, caplog):
+def test_other_runners_get_the_real_data_only_if_it_is_allowed(argv, is_allowed, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", argv)
-    _settings._warn_of_real_data.cache_clear()
 
     with override_settings(AEGIS_LOCATION=tmp_path, AEGIS_TEST_LOCATION=tmp_path if is_allowed else "memory://"):
         assert client() is client_for(tmp_path)
-
-    assert caplog.text.count("use the real data") == (0 if is_allowed else 1)
+        assert (client() is client_for("memory://")) != is_allowed
 
 
 @pytest.mark.usefixtures("outside_pytest")
-def test_script_that_imports_unittest_warns_of_real_data(tmp_path, monkeypatch, caplog):
+def test_script_that_imports_unittest_is_refused_the_real_data_unless_it_is_allowed(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["runtests.py"])
     monkeypatch.setattr(sys.modules["__main__"], "unittest", unittest, raising=False)
-    _settings._warn_of_real_data.cache_clear()
 
-    with override_settings(AEGIS_LOCATION=tmp_path):
+    with override_settings(AEGIS_LOCATION=tmp_path), pytest.raises(ImproperlyConfigured, match="imports unittest"):
         client()
-
-    assert "use the real data" in caplog.text
+    with override_settings(AEGIS_LOCATION=tmp_path, AEGIS_TEST_LOCATION=tmp_path):
+        assert client() is not client_for("memory://")
