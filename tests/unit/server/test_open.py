@@ -449,7 +449,7 @@ async def test_networked_voters_serve_embedded_and_remote_clients(tmp_path: Path
 
 async def test_timeout_error_reports_that_the_node_knows_no_leader() -> None:
     async with aegis.open(peers=["n1", "n2"], cluster="half") as db:
-        with pytest.raises(Unavailable, match="timed out; n1 knows no leader"):
+        with pytest.raises(Unavailable, match=r"timed out; .*n1 knows no leader"):
             await db.get("k", timeout=1)
 
 
