@@ -63,6 +63,9 @@ class Hooks:
     async def while_removed(self) -> None:
         """Use the cluster without that member."""
 
+    async def rescue(self, node: Node) -> None:
+        """Save what only a removed node has, which runs, and whose return was refused."""
+
     def before_backup(self) -> None:
         """Note that a backup is about to begin."""
 

@@ -146,22 +146,3 @@ def test_short_runs_can_import_from_a_running_cluster_again_after_a_deletion(tmp
                     await db.crdt(f"order/{number}", ORSet).delete_object()
 
     run(main())
-
-
-def test_first_update_of_a_cluster_is_handed_over_although_the_leader_knows_of_no_object():
-    async def main():
-        async with aegis.LocalCluster(3, timeout=30) as cluster:
-            db = cluster.client()
-            await asyncio.sleep(2)
-            leader = (await db.members()).leader
-            node = min({"n1", "n2", "n3"} - {leader})
-            cluster.partition([node])
-            await db.crdt("cart", ORSet, node=node).add("milk")
-            asyncio.get_running_loop().call_later(0.6, cluster.heal)
-
-            await db.remove_node(node)
-            await cluster.kill(node)
-
-            assert await cluster.client().crdt("cart", ORSet, node=leader).value() == {"milk"}
-
-    run(main())
