@@ -151,3 +151,16 @@ def test_first_read_after_an_outage_finds_no_key_that_has_ended_meanwhile(size):
             assert await reads == [None, 0]
 
     run(main())
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_first_read_after_a_blocked_loop_finds_no_key_that_has_ended_meanwhile(tmp_path, shards):
+    async def main():
+        async with aegis.open(tmp_path, shards=shards) as db:
+            await db.put("token", "ada", ttl=5)
+            assert await db.get("token")
+            asyncio.get_running_loop().now += 6
+
+            assert await db.get("token") is None
+
+    run(main())
