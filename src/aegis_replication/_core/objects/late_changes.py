@@ -34,10 +34,22 @@ def may_return(store: ObjectStore, tag: str, abandoned: tuple[str, ...]) -> bool
     return not any(kind in GENERATION_FENCED_TYPES or kind in _NEED_TOMBSTONES for kind in collected)
 
 
-def has_collected_any(store: ObjectStore, names: Iterable[str]) -> bool:
-    """Return False if `late_actors` is empty for all objects with these names."""
-    found = (store.objects.get((name, kind)) for name in names for kind in (*_NEED_TOMBSTONES, "ORMap"))
-    return any(stored and stored.lifecycle.fence for stored in found)
+def collected_among(store: ObjectStore, names: Iterable[str], *, is_from_here: bool) -> set[str]:
+    """Return those `names` of an export for which `late_actors` may find any.
+
+    Another cluster has all tombstones of an object that was only imported here, so its export can revive nothing.
+    """
+
+    def is_own(actor: str) -> bool:
+        return actor not in store.horizon.imported and not actor.startswith(COLLECTOR_ACTOR)
+
+    return {
+        name
+        for name in names
+        for kind in (*_NEED_TOMBSTONES, "ORMap")
+        if (stored := store.objects.get((name, kind))) and stored.lifecycle.fence
+        if is_from_here or any(map(is_own, stored.marks))
+    }
 
 
 def late_actors(store: ObjectStore, copied: Copied) -> list[str]:

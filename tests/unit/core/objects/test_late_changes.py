@@ -146,3 +146,40 @@ def test_short_runs_can_import_from_a_running_cluster_again_after_a_deletion(tmp
                     await db.crdt(f"order/{number}", ORSet).delete_object()
 
     run(main())
+
+
+def test_export_of_another_cluster_revives_nothing_that_was_removed_here(tmp_path):
+    async def main():
+        async with aegis.open(tmp_path / "a") as source, aegis.open(tmp_path / "b") as db:
+            await source.crdt("tokens", LWWMap).update(dict.fromkeys(NUMBERS, "valid"))
+            await db.import_crdts(await source.export_crdts())
+            await source.crdt("tokens", LWWMap).set(0, "renewed")
+            await asyncio.sleep(1)
+            for number in NUMBERS:
+                await db.crdt("tokens", LWWMap).remove(number)
+            await asyncio.sleep(COLLECTION_SECONDS)
+
+            with pytest.raises(aegis.InvalidArgument, match="imported except 'tokens'"):
+                await db.import_crdts(await source.export_crdts())
+
+            assert await db.crdt("tokens", LWWMap).value() == {}
+
+    run(main())
+
+
+def test_update_that_a_deletion_has_not_seen_survives_it_also_on_a_node_that_was_never_lost():
+    async def main():
+        async with aegis.LocalCluster(3, timeout=30) as cluster:
+            tokens = handles(cluster, "n1")[0]
+            await tokens.update({0: "valid", 1: "valid"}, consistency="all")
+            cluster.partition(["n3"])
+            await handles(cluster, "n3")[0].set(0, "renewed")
+            await asyncio.sleep(1)
+            await tokens.remove(0)
+            await tokens.delete_object()
+            cluster.heal()
+            await asyncio.sleep(5)
+
+            assert await tokens.value(consistency="all") == {0: "renewed"}
+
+    run(main())
