@@ -6,6 +6,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._base.determinism import run_replicated
 from aegis_replication._core.services.machines import machine_for
+from aegis_replication._server.machines import make_machine
 from aegis_replication.crdt import GCounter, LWWRegister, ORMap, Text
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.sqlite import SQLiteEngine
@@ -108,3 +109,11 @@ def test_mark_ends_with_an_exception():
         run_replicated(divmod, 1, 0)
 
     assert defaults()[1] == "drawn"
+
+
+def test_function_that_makes_a_machine_is_deterministic():
+    seen = []
+
+    make_machine(lambda: seen.append(defaults()))
+
+    assert seen == [DETERMINISTIC]
