@@ -323,7 +323,7 @@ def test_check_rejects_argument_that_fails_its_own_validation(node: Node) -> Non
 
 
 def test_unannotated_mutable_class_attribute_is_rejected() -> None:
-    with pytest.raises(InvalidArgument, match=r"Log\.lines is a list that no snapshot would hold: annotate it"):
+    with pytest.raises(InvalidArgument, match=r"Log\.lines has the type list, and no snapshot would hold it"):
 
         class Log(StateMachine):
             lines = []  # noqa: RUF012

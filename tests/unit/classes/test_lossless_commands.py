@@ -104,6 +104,14 @@ def test_set_with_a_nan_can_still_be_changed():
     assert box.look(lambda held: len(held.held)) == "2"
 
 
+def test_change_of_a_derived_attribute_is_refused_beside_a_new_object():
+    def change(box):
+        box.held.append(Cart([1]))
+        box.held[0].total = 0
+
+    assert "`total` would be lost" in Box(list[Cart], [Cart([1])]).change(change).detail[1]
+
+
 def test_derived_attribute_may_be_outdated_but_not_changed():
     box = Box(list[Cart], [Cart([1])])
 
