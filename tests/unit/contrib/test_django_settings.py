@@ -195,9 +195,10 @@ def test_other_runners_get_the_real_data_only_if_it_is_allowed(argv, is_allowed,
 
 
 @pytest.mark.usefixtures("outside_pytest")
-def test_script_that_imports_unittest_is_refused_the_real_data_unless_it_is_allowed(tmp_path, monkeypatch):
+@pytest.mark.parametrize("imported", [unittest, unittest.TestCase, unittest.main])
+def test_script_that_imports_unittest_is_refused_the_real_data_unless_it_is_allowed(imported, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["runtests.py"])
-    monkeypatch.setattr(sys.modules["__main__"], "unittest", unittest, raising=False)
+    monkeypatch.setattr(sys.modules["__main__"], "any_name", imported, raising=False)
 
     with override_settings(AEGIS_LOCATION=tmp_path), pytest.raises(ImproperlyConfigured, match="imports unittest"):
         client()
