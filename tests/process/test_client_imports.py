@@ -37,8 +37,8 @@ ALLOWED = {
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
     "queue_layout txn _requests _shard_keys",
     "_keys.instances": "classes encoded messages patches",
-    "_classes": "api containers fields journal local_times lost_attributes ordered_sets records shapes signatures "
-    "state_containers type_forms",
+    "_classes": "api containers fields identities journal local_times lost_attributes ordered_sets records shapes "
+    "signatures state_containers state_round_trip type_forms",
 }
 # `open` checks at once that a node can run the classes, with the code that runs them.
 ALLOWED_WITH_CLASSES = "_classes."

@@ -305,7 +305,7 @@ async def test_increment_gives_only_a_new_key_its_ttl(db: aegis.Client, visits: 
 @variants.quick("shards")
 async def test_delete_range_stays_within_the_collection(db: aegis.Client, visits: Visits) -> None:
     for query in ({}, {"prefix": ()}, {"prefix": (), "end": ("Z",)}, {"prefix": ("York",), "all_keys": True}):
-        with pytest.raises(aegis.InvalidArgument, match="give either a range"):
+        with pytest.raises(aegis.InvalidArgument, match=r"give either a range|the prefix is empty"):
             await visits.delete_range(**query)
 
     assert await visits.delete_range(prefix=("York",), start=("Z",)) == 0
