@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 import aegis_replication as aegis
+from aegis_replication._core.services.classes.services import ClassServices
 from aegis_replication._server.node import Node
 from aegis_replication.cluster import Cluster
 from tests.application.cluster import SimulatedCluster
@@ -202,8 +203,9 @@ class Run:
         states: dict[tuple[int, int], bytes] = {}
         for name, node in cluster.nodes.items():
             for group, replica in node.engine.replicas.items():
-                if replica.calls is not None:
-                    state = b"".join(replica.calls.instances.freeze_for_comparison(replica.calls.instances.freeze))
+                if isinstance(replica.machine_services, ClassServices):
+                    instances = replica.machine_services.calls.instances
+                    state = b"".join(instances.freeze_for_comparison(instances.freeze))
                     assert states.setdefault((group, replica.applied), state) == state, f"{group} differs on {name}"
 
     def _ledger(self, db: aegis.Client, key: bytes, version: Version) -> Any:

@@ -101,7 +101,7 @@ class World:
         self, node: NodeId, peers: Sequence[NodeId], *, incarnation: int = 1, queue_bytes: int = 0
     ) -> tuple[PeerTransport, Heard]:
         own = Hello(
-            "peer", 1, 1, cluster="c", node=node, incarnation=incarnation, client_address=f"{node}:1", limits=LIMITS
+            "peer", 2, 2, cluster="c", node=node, incarnation=incarnation, client_address=f"{node}:1", limits=LIMITS
         )
         heard, transport = Heard(peers), None
         if self.kind == "memory":
@@ -331,7 +331,7 @@ class Counter:
     """A client port, and the client side of connections to it."""
 
     def __init__(self, kind: str) -> None:
-        own = Hello("client", 1, 1, cluster="c", node="n1", limits=LIMITS)
+        own = Hello("client", 2, 2, cluster="c", node="n1", limits=LIMITS)
         self.client_port: Any = (
             MemoryClientPort(own) if kind == "memory" else CLIENT_PORTS[kind](own, listen="127.0.0.1:0")
         )
@@ -340,7 +340,7 @@ class Counter:
         self.lost: list[str] = []
 
     async def connect(self, **hello: Any) -> ClientConnection:
-        own = Hello(**{"role": "client", "lowest": 1, "highest": 1, "cluster": "c", **hello})
+        own = Hello(**{"role": "client", "lowest": 2, "highest": 2, "cluster": "c", **hello})
         if isinstance(self.client_port, MemoryClientPort):
             return await self.client_port.connect(own, on_replies=self.on_replies, on_lost=self.lost.append)
         return await connect_tcp(
@@ -428,7 +428,7 @@ async def test_a_request_above_the_limit_is_refused_before_it_is_sent(counter: C
         pytest.param({"role": "peer", "node": "n2", "target": "n1"}, "port for clients", id="a-peer"),
         pytest.param({"cluster": "other"}, "'c'", id="another-cluster"),
         pytest.param({"target": "n2"}, "you reached n1, not 'n2'", id="another-node"),
-        pytest.param({"lowest": 2, "highest": 3}, "versions", id="a-newer-version"),
+        pytest.param({"lowest": 3, "highest": 4}, "versions", id="a-newer-version"),
         pytest.param({"role": "admin"}, "'admin' is unknown", id="an-unknown-role"),
     ],
 )

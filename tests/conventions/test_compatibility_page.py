@@ -1,4 +1,4 @@
-"""Check the formats in docs/reference/compatibility.md, and the names in docs/reference/rust-crate.md."""
+"""Check the formats that the manual lists, and the names in docs/reference/rust-crate.md."""
 
 import re
 from pathlib import Path
@@ -11,6 +11,9 @@ from aegis_replication.log import ENTRY_FORMATS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 VERSIONS = (REFERENCE / "compatibility.md").read_text(encoding="utf-8")
+FORMATS = (
+    (REFERENCE.parent / "data-files.md").read_text(encoding="utf-8").split("\n## Entry formats")[1].split("\n## ")[0]
+)
 SAME, _, RENAMED = (REFERENCE / "rust-crate.md").read_text(encoding="utf-8").partition("## Renamed items")
 
 
@@ -31,14 +34,14 @@ def test_documented_names_can_be_imported() -> None:
 
 
 def test_every_entry_format_is_listed() -> None:
-    assert [int(each) for each in re.findall(r"^\| (\d+) \|", VERSIONS, re.MULTILINE)] == list(ENTRY_FORMATS)
-    assert f"(#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
+    assert [int(each) for each in re.findall(r"^\| (\d+) \|", FORMATS, re.MULTILINE)] == list(ENTRY_FORMATS)
+    assert f"#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
 
 
 def test_this_release_is_listed_with_its_entry_format() -> None:
     row = f"\n| {__version__} | {max(ENTRY_FORMATS)} |"
 
-    assert row in VERSIONS, "each release needs a row, and a new entry format needs a new release number"
+    assert row in FORMATS, "each release needs a row, and a new entry format needs a new release number"
 
 
 def rows(text: str) -> list[tuple[str, str]]:

@@ -57,3 +57,28 @@ async def test_backup_of_format_8_restores_the_instances(way, tmp_path):
 
     async with aegis.open(tmp_path / "new", **replicating(way, Account)) as db:
         assert await show_all(db, way) == read_answers(path)
+
+
+@pytest.mark.parametrize("way", ["machines", "shards"])
+async def test_node_fails_without_the_class_of_its_logged_calls_and_loses_none(way, tmp_path):
+    path = unpack(ARCHIVE, way, tmp_path)
+
+    with pytest.raises(aegis.AegisError, match="has no class Account"):
+        async with aegis.open(path) as db:
+            await db.count()
+
+    async with aegis.open(path, **replicating(way, Account)) as db:
+        assert await show_all(db, way) == read_answers(path)
+
+
+@pytest.mark.parametrize("way", ["machines", "shards"])
+async def test_logged_calls_need_their_class_only_for_the_first_start(way, tmp_path):
+    path = unpack(ARCHIVE, way, tmp_path)
+    async with aegis.open(path, **replicating(way, Account)) as db:
+        await show_all(db, way)
+
+    async with aegis.open(path) as db:
+        await db.put("key", "value")
+
+    async with aegis.open(path, **replicating(way, Account)) as db:
+        assert await show_all(db, way) == read_answers(path)

@@ -76,7 +76,7 @@ def test_replica_with_damaged_snapshot_never_campaigns() -> None:
 def test_replica_requests_replacement_snapshot_from_all_peers() -> None:
     raft = damaged()
     for peer in ("b", "c"):
-        raft.on_introduction(peer, PeerInfo(1, f"{peer}.test:7481", format_highest=2))
+        raft.on_introduction(peer, PeerInfo(1, f"{peer}.test:7481"))
     settle(raft)
 
     raft.tick(1.0)

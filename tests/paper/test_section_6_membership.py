@@ -9,7 +9,6 @@ from aegis_replication._core.consensus.configuration import (
     Configuration,
     ConfigurationStack,
     decode_configuration,
-    make_configuration,
 )
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
@@ -21,6 +20,7 @@ from tests.support.raft_replicas import (
     GROUP,
     CheckedRaft,
     append,
+    configuration_of,
     entry,
     leader,
     log_of,
@@ -36,7 +36,7 @@ from tests.support.raft_replicas import (
 
 
 def configuration_entry(term: int, index: int, voters: str, **others: str) -> AppendEntries:
-    payload = make_configuration(voters, **{name: tuple(nodes) for name, nodes in others.items()}).encode()
+    payload = configuration_of(voters, **{name: tuple(nodes) for name, nodes in others.items()}).encode()
     return AppendEntries(
         term, EntryId(term, index - 1), 0, 0, (entry(term, index, payload, kind=CONFIGURATION, count=0),)
     )
@@ -71,7 +71,7 @@ def test_node_with_existing_log_ignores_bootstrap_configuration() -> None:
         group=GROUP,
         config=RaftConfig(node_id="a", peers=["xyz"]),
         recovered=RecoveredGroup(HardState(3), NOTHING, log_of(1, 2)),
-        bootstrap=make_configuration("axyz"),
+        bootstrap=configuration_of("axyz"),
         random=Random(0),
         now_ms=0.0,
     )
@@ -87,7 +87,7 @@ def test_torn_bootstrap_write_is_repeated() -> None:
         group=GROUP,
         config=RaftConfig(node_id="a"),
         recovered=RecoveredGroup(HardState(1), NOTHING, []),
-        bootstrap=make_configuration("abc"),
+        bootstrap=configuration_of("abc"),
         random=Random(0),
         now_ms=0.0,
     )
@@ -121,7 +121,7 @@ def test_truncated_configuration_reverts_to_previous_one() -> None:
 def test_uncommitted_configuration_survives_restart() -> None:
     """Thesis §4.1: it was in the log, so it is in force."""
     entries = [*log_of(1, 2)]
-    entries.append(entry(2, 3, make_configuration("abcd").encode(), kind=CONFIGURATION, count=0))
+    entries.append(entry(2, 3, configuration_of("abcd").encode(), kind=CONFIGURATION, count=0))
 
     raft = replica(entries=entries)
 
@@ -176,7 +176,7 @@ def test_learners_receive_appends() -> None:
 def test_joint_commit_needs_old_and_new_majorities() -> None:
     """§6: agreement requires separate majorities from both the old and new configurations."""
     entries = log_of(1)
-    entries[0] = entry(1, 1, make_configuration("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
+    entries[0] = entry(1, 1, configuration_of("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
     raft = replica(entries=entries)
     time_out(raft)
     for voter in "bd":
@@ -197,7 +197,7 @@ def test_joint_commit_needs_old_and_new_majorities() -> None:
 def test_joint_election_needs_old_and_new_majorities() -> None:
     """§6: elections too."""
     entries = log_of(1)
-    entries[0] = entry(1, 1, make_configuration("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
+    entries[0] = entry(1, 1, configuration_of("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
     raft = replica(entries=entries, pre_vote=False)
     time_out(raft)
     settle(raft)
@@ -214,7 +214,7 @@ def test_a_leader_uses_a_new_configuration_as_soon_as_it_appends_it() -> None:
     """§6: once a server adds the new configuration entry to its log, it uses it for all future decisions."""
     raft = replicating()
 
-    raft.propose(CONFIGURATION, make_configuration("abcd").encode())
+    raft.propose(CONFIGURATION, configuration_of("abcd").encode())
     sent = settle(raft)
 
     assert "d" in {target for target, _ in sent}
@@ -452,7 +452,7 @@ def test_configuration_stack_drops_superseded_configurations() -> None:
     """Thesis §4.1: only the newest applied one and later ones can ever be needed."""
     stack = ConfigurationStack()
     for index, voters in ((1, "a"), (4, "ab"), (9, "abc")):
-        stack.push(EntryId(1, index), make_configuration(voters))
+        stack.push(EntryId(1, index), configuration_of(voters))
 
     stack.forget_before(5)
 
@@ -466,8 +466,8 @@ def test_configuration_stack_reads_only_the_pushed_configuration(monkeypatch: py
     """Thesis §4.2.1: a new member catches up on all changes in the log, which must not take quadratic time."""
     stack, members, read = ConfigurationStack(), Configuration.members.fget, []
     for index, voters in ((1, "ab"), (4, "bc")):
-        stack.push(EntryId(1, index), make_configuration(voters))
-    newest = make_configuration("cd")
+        stack.push(EntryId(1, index), configuration_of(voters))
+    newest = configuration_of("cd")
     monkeypatch.setattr(Configuration, "members", property(lambda each: read.append(each) or members(each)))
 
     stack.push(EntryId(1, 9), newest)
@@ -478,9 +478,9 @@ def test_configuration_stack_reads_only_the_pushed_configuration(monkeypatch: py
 
 def test_configuration_stack_never_rolls_back_snapshots_configuration() -> None:
     """§7: a snapshot's configuration is committed."""
-    stack = ConfigurationStack(EntryId(3, 10), make_configuration("abc"))
+    stack = ConfigurationStack(EntryId(3, 10), configuration_of("abc"))
     log = ReplicatedLog(GROUP, EntryId(3, 12))
-    stack.push(EntryId(4, 13), make_configuration("abcd"))
+    stack.push(EntryId(4, 13), configuration_of("abcd"))
 
     assert stack.roll_back(log)
     assert not stack.roll_back(log)
@@ -489,8 +489,8 @@ def test_configuration_stack_never_rolls_back_snapshots_configuration() -> None:
 
 def test_configuration_encoding_is_canonical() -> None:
     """Every node must encode the same members to the same bytes, and accept fields that later versions add."""
-    one = make_configuration("cab", learners="yx", addresses={"b": "h:2", "a": "h:1"})
-    other = make_configuration("bca", learners="xy", addresses={"a": "h:1", "b": "h:2"})
+    one = configuration_of("cab", learners="yx", addresses={"b": "h:2", "a": "h:1"})
+    other = configuration_of("bca", learners="xy", addresses={"a": "h:1", "b": "h:2"})
 
     assert one.encode() == other.encode()
     assert decode_configuration(one.encode()) == one == other
@@ -521,7 +521,7 @@ def test_new_node_catches_up_as_non_voting_learner() -> None:
     for number in range(20):
         cluster.put(b"%d" % number)
     cluster.propose(b"")
-    payload = make_configuration("abc", learners="x").encode()
+    payload = configuration_of("abc", learners="x").encode()
     cluster["a"].propose(CONFIGURATION, payload)
 
     cluster.pass_time(300)

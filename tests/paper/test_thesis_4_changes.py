@@ -3,7 +3,7 @@
 import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove, Replace, SetAddress
-from aegis_replication._core.consensus.configuration import decode_configuration, make_configuration
+from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.consensus.messages import AppendReply, TimeoutNow, VoteReply
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import (
@@ -18,6 +18,7 @@ from aegis_replication.errors import (
 from tests.support.raft_cluster import Cluster
 from tests.support.raft_replicas import (
     CONFIGURATION,
+    configuration_of,
     elected,
     entry,
     leader,
@@ -83,7 +84,7 @@ def test_only_one_membership_change_is_pending_at_a_time() -> None:
 
 def test_new_leader_treats_inherited_uncommitted_change_as_pending() -> None:
     """Thesis §4.1: the uncommitted part of its log may contain a configuration."""
-    entries = [*log_of(1, 2), entry(2, 3, make_configuration("abcd").encode(), kind=CONFIGURATION, count=0)]
+    entries = [*log_of(1, 2), entry(2, 3, configuration_of("abcd").encode(), kind=CONFIGURATION, count=0)]
     raft = elected(entries=entries, voters="abc")
 
     with pytest.raises(ChangePending):
@@ -105,7 +106,7 @@ def test_directly_proposed_configuration_waits_for_commit_in_current_term() -> N
     raft = leader()
 
     with pytest.raises(ChangePending):
-        raft.propose(CONFIGURATION, make_configuration("abcd").encode())
+        raft.propose(CONFIGURATION, configuration_of("abcd").encode())
 
 
 # --- single steps ---------------------------------------------------------------------------------------------------
@@ -123,7 +124,7 @@ def test_learner_counts_towards_majority_as_soon_as_promotion_is_appended() -> N
     acknowledge(raft, "x")
 
     assert raft.log.committed == raft.log.last_index
-    assert raft.configuration == make_configuration("abcx", founders="abc")
+    assert raft.configuration == configuration_of("abcx", founders="abc")
 
 
 def test_a_learner_that_lags_is_not_promoted() -> None:
@@ -354,7 +355,7 @@ def test_a_joint_configuration_is_left_only_when_it_is_committed() -> None:
 
 def test_new_leader_completes_inherited_joint_change() -> None:
     """§6: the elected node has C-old,new, or else the change never happened."""
-    payload = make_configuration("abd", outgoing="abc").encode()
+    payload = configuration_of("abd", outgoing="abc").encode()
     entries = [*log_of(1, 2), entry(2, 3, payload, kind=CONFIGURATION, count=0)]
     raft = replica(entries=entries)
     time_out(raft)
@@ -365,7 +366,7 @@ def test_new_leader_completes_inherited_joint_change() -> None:
 
     let_commit(raft)
 
-    assert raft.configuration == make_configuration("abd")
+    assert raft.configuration == configuration_of("abd")
     assert raft.log.committed == raft.log.last_index
 
 

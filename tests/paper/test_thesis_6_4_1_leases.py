@@ -2,7 +2,6 @@
 
 import pytest
 
-from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
@@ -13,6 +12,7 @@ from tests.support.raft_replicas import (
     CONFIGURATION,
     CheckedRaft,
     append,
+    configuration_of,
     entry,
     only,
     replica,
@@ -27,7 +27,7 @@ LEASE_MS = 150
 
 def leased_log(voters: str = "abc", outgoing: str = "") -> list[Entry]:
     """Return a log whose first entry enables leases."""
-    payload = make_configuration(voters, outgoing=outgoing, lease_ms=LEASE_MS).encode()
+    payload = configuration_of(voters, outgoing=outgoing, lease_ms=LEASE_MS).encode()
     return [entry(1, 1, payload, kind=CONFIGURATION, count=0)]
 
 
@@ -261,7 +261,7 @@ def test_restarted_voter_withholds_votes_for_lease_period() -> None:
 
 def test_restarted_voter_withholds_votes_if_disabling_leases_is_uncommitted() -> None:
     """The entry that disables leases may be truncated, and another leader's lease may then rely on this voter."""
-    off = entry(1, 2, make_configuration("abc").encode(), kind=CONFIGURATION, count=0)
+    off = entry(1, 2, configuration_of("abc").encode(), kind=CONFIGURATION, count=0)
     raft = replica(entries=[*leased_log(), off], election_timeout=(150, 300))
     raft.tick(299.0)
 

@@ -14,7 +14,7 @@ from aegis_replication._server.assembly import open_storage
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
-from aegis_replication.log import FORMAT_HIGHEST
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_PREVIOUS
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
 from tests.process.copies import ORIGINAL
@@ -324,13 +324,13 @@ def test_membership_commands_are_idempotent(aegis):
 def test_adding_a_node_of_an_older_release_fails_immediately_with_the_reason(aegis):
     """The node can't take part, so waiting is pointless. This one was interrupted while it joined."""
     new = aegis.cluster.add("n4")
-    new.environment["AEGIS_RAFT__FORMAT_HIGHEST"] = "1"
+    new.environment["AEGIS_RAFT__FORMAT_HIGHEST"] = str(FORMAT_PREVIOUS)
     start_as_interrupted_joiner(new)
 
     code, _, talk = aegis("node", "add", f"n4={new.peer_address}", timeout=str(HUNG_SECONDS))
     _, _, listed = aegis("node", "list")
 
-    reason = f"n4 supports formats up to 1, but this group writes format {FORMAT_HIGHEST}: upgrade n4"
+    reason = f"n4 supports formats up to {FORMAT_PREVIOUS}, but this group writes format {FORMAT_HIGHEST}: upgrade n4"
     why = f"refuses its connections: {reason}"
     assert code == exit_codes.ERROR
     assert why in talk

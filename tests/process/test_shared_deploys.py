@@ -2,7 +2,6 @@
 
 import ast
 import contextlib
-import json
 import multiprocessing
 import os
 import shutil
@@ -18,9 +17,9 @@ from aegis_replication import sync
 from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._base.system.posix.node_process import LOCK_DESCRIPTOR
 from aegis_replication._server import shared_process
+from aegis_replication.log import FORMAT_PREVIOUS
 from tests.process.copies import ORIGINAL
 from tests.support import disk_extra
-from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, node_processes
 from tests.support.waiting import HUNG_SECONDS, until
 
@@ -341,7 +340,7 @@ def test_command_leaves_the_state_of_an_idle_state_machine_whole(site, commands)
 
 @long
 def test_command_keeps_the_entry_format_and_the_limit_of_an_idle_application(site):
-    settings = {"shared": True, "format_highest": 8, "value_bytes": 8 << 20, "timeout": HUNG_SECONDS}
+    settings = {"shared": True, "format_highest": FORMAT_PREVIOUS, "value_bytes": 8 << 20, "timeout": HUNG_SECONDS}
     with sync.open(site.data, **settings) as db:
         db.put("large", "x" * (6 << 20))
 
@@ -358,17 +357,6 @@ def test_state_machine_replaces_the_node_of_a_script(site):
     assert "no keys and values" in site.start(release, "script")("count")
 
     assert site.start(release, "state_machine")("add") == 2
-
-
-@long
-@pytest.mark.parametrize("kind", ["machines", "state_machine"])
-def test_command_loses_no_logged_call(site, kind):
-    application = site.start(release := site.install(1), kind, SETTINGS=json.dumps(LOGGED_CALLS))
-    application("add"), application("close")
-
-    site.command("backup", str(site.folder / "nightly.backup"))
-
-    assert site.start(release, kind)("add") == 2
 
 
 @long

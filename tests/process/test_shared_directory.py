@@ -29,7 +29,6 @@ from aegis_replication.cli.target import Target
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
 from tests.process.copies import ORIGINAL
 from tests.support import disk_extra, variants
-from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.free_ports import addresses
 from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, node_processes, wait_ended
 from tests.support.waiting import HUNG_SECONDS, until
@@ -537,27 +536,6 @@ def test_swapped_folder_counts_as_other_code(directory: Path, shop: ModuleType) 
 
 
 @variant
-def test_code_that_cannot_replay_the_log_pauses_the_others_once(
-    directory: Path, shop: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dialer, "_RETRY_SECONDS", 0)
-    with open_shared(directory, machines=[shop.Till], **LOGGED_CALLS) as db:
-        db.machine(shop.Till).add(1)
-        rewrite(shop, SHOP.replace("def add", "def renamed"))
-        with closing(open_shared(directory, machines=[shop.Till], value_bytes=8192, **LOGGED_CALLS)) as new:
-            with pytest.raises(AegisError, match="doesn't know"):
-                new.get("key")
-            rewrite(shop, SHOP)
-            assert db.machine(shop.Till).add(1) == 2
-            node = node_of(directory)
-
-            with pytest.raises(AegisError, match="doesn't know"):
-                new.get("key")
-
-            assert node_of(directory) == node
-
-
-@variant
 def test_application_restores_a_class_that_a_script_could_not_import(
     directory: Path, shop: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -593,15 +571,6 @@ def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: Modu
 
         with open_shared(directory, machines=[shop.Till]) as new:
             assert new.machine(shop.Till).release() == "newer"
-
-
-@variant
-def test_call_raises_why_a_node_cannot_replay_its_log(directory: Path, shop: ModuleType) -> None:
-    with open_shared(directory, machines=[shop.Till], **LOGGED_CALLS) as db:
-        db.machine(shop.Till).add(1)
-
-    with closing(open_shared(directory)) as db, pytest.raises(AegisError, match="no class Till"):
-        db.get("key")
 
 
 @variant

@@ -34,7 +34,7 @@ HUNG_SECONDS = 60.0
 GRPC = pytest.param("grpc", "grpc", marks=pytest.mark.skipif(not find_spec("grpc"), reason="grpcio is not installed"))
 HIGH_TERM = 1_000_000
 # Without a session, so that the node would apply it each time that it comes.
-COUNT_UP = wire.encode_hello(wire.Hello("client", 1, 1)) + wire.encode_request(
+COUNT_UP = wire.encode_hello(wire.Hello("client", 2, 2)) + wire.encode_request(
     wire.COMMAND, 1, 1, commands.encode_command(b"", 1, 1, commands.Increment(b"count"))
 )
 
@@ -113,8 +113,8 @@ def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
     node, certs = cluster.nodes["n1"], Certificates(cluster.directory / "certs")
     hello = wire.Hello(
         "peer",
-        1,
-        1,
+        2,
+        2,
         "tests",
         "n2",
         target="n1",

@@ -32,14 +32,9 @@ HUNG_SECONDS = 60.0
 SEED = 20261124
 HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
-RELEASE = "6b86c63"  # the last one without watches and leases
-# The commit and the entry format of each release.
+TOO_OLD = "965082f4"  # 0.8.0
+# The commit and the entry format of each release that can run beside this one.
 EARLIER = {
-    "0.4.0": ("e7efbc8d", 11),
-    "0.5.0": ("bb1a3a88", 12),
-    "0.6.0": ("8c86adee", 13),
-    "0.7.0": ("105e7db8", 14),
-    "0.8.0": ("965082f4", 14),
     "0.9.0": ("64c22c53", 15),
     "0.10.0": ("d1752d1c", 15),
 }
@@ -174,26 +169,39 @@ def unpack_release(tmp_path_factory) -> Callable[[str], Path]:
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(tmp_path, loaded, unpack_release):
-    released_source = unpack_release(RELEASE) / "src"
-    with LocalProcesses(tmp_path / "cluster", environment={"PYTHONPATH": str(released_source)}) as cluster:
+async def test_release_before_the_previous_format_is_refused_and_upgraded_with_all_nodes_stopped(
+    tmp_path, unpack_release
+):
+    old = {"PYTHONPATH": str(unpack_release(TOO_OLD) / "src")}
+    with LocalProcesses(tmp_path / "cluster", environment=old) as cluster:
+
+        def run_old_client(*words: str) -> bytes:
+            command = [sys.executable, "-m", "aegis_replication", *words, "--endpoints", cluster.endpoints]
+            return subprocess.run(
+                [*command, "--timeout", "60"], env=os.environ | old, check=True, capture_output=True
+            ).stdout
+
+        for node in cluster.nodes.values():
+            node.start()
+        await asyncio.to_thread(run_old_client, "kv", "put", "key", "old")
+        with pytest.raises(aegis.Refused, match="upgrade the nodes first"):
+            async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+                await db.get("key")
+
+        (first := cluster.nodes["n1"]).terminate()
+        del first.environment["PYTHONPATH"]
+        first.start()
+        await until(
+            "n1 names the remedy", lambda: b"stop all nodes and upgrade them all" in first.log_path.read_bytes()
+        )
+        assert b"old" in await asyncio.to_thread(run_old_client, "kv", "get", "key")
+
+        for node in cluster.nodes.values():
+            node.terminate()
+            node.environment.pop("PYTHONPATH", None)
         await asyncio.to_thread(start_all, cluster)
-
-        async with loaded(cluster, SEED) as load, aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
-            for name in sorted(cluster.nodes):
-                await load.wait_more(100)
-                for use in (partial(db.put, "token", "", ttl=60), db.watch("a").__aenter__, db.lock("a").__aenter__):
-                    with pytest.raises(aegis.InvalidArgument, match=r"upgrade|with the caller.s version"):
-                        await use()
-                await asyncio.to_thread(upgrade, cluster, name, "PYTHONPATH")
-            await until("all write the new format", lambda: formats(cluster) == {FORMAT_HIGHEST})
-            async with db.watch("fenced") as changes, db.lock("a", ttl=HUNG_SECONDS) as held:
-                await db.batch().fence(held).put("fenced", "1", ttl=0.01).commit()
-                kinds = [(await anext(changes)).kind for _ in range(2)]
-            load.end()
-            lost = await load.find_lost()
-
-    assert (lost, kinds) == ([], ["put", "expire"])
+        async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
+            assert (await db.get("key")).value == b"old"
 
 
 @contextmanager
@@ -229,8 +237,7 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
         ("0.10.0", "accounts", None),
         ("0.10.0", "plain", None),
         ("0.10.0", "transactional", 3),
-        *variants.long(("0.9.0", "keys", 3), ("0.8.0", "keys", 3), ("0.7.0", "keys", 3)),
-        *variants.long(("0.6.0", "transactional", 3), ("0.5.0", "keys", 3), ("0.4.0", "accounts", None)),
+        *variants.long(("0.9.0", "keys", 3)),
     ],
 )
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
@@ -451,7 +458,7 @@ async def count_by_marks(db, expected: int) -> None:
 @pytest.mark.long
 @pytest.mark.tcp_only
 async def test_adding_marks_by_a_rolling_deploy_keeps_every_acknowledged_write(tmp_path, monkeypatch, unpack_release):
-    release = unpack_release(EARLIER["0.6.0"][0])
+    release = unpack_release(EARLIER[LAST][0])
     source, examples = release / "src", release / "examples"
     monkeypatch.chdir(examples)
     for module in (counting_engines, marked_counters):
@@ -471,7 +478,7 @@ async def test_adding_marks_by_a_rolling_deploy_keeps_every_acknowledged_write(t
             assert await misroute() == 1
 
             rounds = 0
-            with counting(cluster.url, "plain", "0.6.0", source, examples) as wait_for_old_client:
+            with counting(cluster.url, "plain", LAST, source, examples) as wait_for_old_client:
 
                 def deploy() -> None:
                     wait_for_old_client()

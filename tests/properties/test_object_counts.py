@@ -78,12 +78,10 @@ def counts_of(store):
 
 def history(model):
     """Return three stores that have lost, repeated and reordered each other's changes, and those changes."""
-    random, formats, sent = model.random, dict.fromkeys("abc", 9), []
-    stores = [ObjectStore(actor, ObjectLimits(), lambda actor=actor: formats[actor]) for actor in formats]
+    random, sent = model.random, []
+    stores = [ObjectStore(actor, ObjectLimits()) for actor in "abc"]
     for _ in range(150):
         store, other = random.sample(stores, 2)
-        if random.random() < 0.2:
-            formats[store.actor] = 10
         call = model.next_call(store)
         has_read = all(store.seen.get(actor, 0) >= last for _, seen in model.reads[-3:] for actor, last in seen.items())
         if (has_read or not call.kwargs) and (change := finish(store.update(*MAP, call, 0))):

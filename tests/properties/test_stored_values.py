@@ -301,17 +301,6 @@ class Salted(Generic[T]):
         self.password += "#"
 
 
-def test_value_with_non_idempotent_post_init_is_rejected() -> None:
-    value = Salted(SECRET, 7)
-    replica = Single(cls := class_for(Kind(Salted[int], lambda: value), [value]))
-
-    with pytest.raises(aegis.InvalidCommand, match=r"take: parameter value: __post_init__.*move that change"):
-        replica.call(cls.take, value)
-    with pytest.raises(aegis.UnreadableResult, match=r"was applied.*__post_init__.*Move that change"):
-        received(cls.give, replica.call(cls.give))
-    assert "__post_init__" in replica.call(cls.make).detail[1]
-
-
 @pytest.mark.long
 def test_attrs_class_is_rejected_with_its_name() -> None:
     @attrs.define

@@ -3,12 +3,16 @@
 A transcript consists of blocks, separated by blank lines: commands, `----`, and the cluster's output. Lines that begin
 with `#` are comments. `quietly COMMAND` omits messages and disk writes. The name `leader` stands for the leader of the
 latest term. `Teller` defines the commands.
+
+A cluster begins in the newest entry format unless `format=` names another, so that its log has no entry for the switch.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication._core.consensus.changes import AddLearner, Demote, Promote, Remove, Replace
 from aegis_replication._core.consensus.messages import (
@@ -23,7 +27,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.output import Output
 from aegis_replication.errors import AegisError
-from aegis_replication.log import Entry, EntryId, LogWrite
+from aegis_replication.log import FORMAT_HIGHEST, Entry, EntryId, LogWrite
 from tests.support.raft_cluster import Cluster
 from tests.support.raft_replicas import (
     terms_of,
@@ -74,6 +78,14 @@ def retell(transcript: str) -> str:
 
 class TellingCluster(Cluster):
     """A cluster that records everything it does."""
+
+    def __init__(self, names: Iterable[str], *, format: int = FORMAT_HIGHEST, **options: Any) -> None:
+        self._first_format = format
+        super().__init__(names, **options)
+
+    def start(self, name: str) -> None:
+        self.bootstrap = replace(self.bootstrap, format=self._first_format)
+        super().start(name)
 
     def tell_to(self, tell: Callable[[str], None]) -> None:
         self._tell = tell
@@ -129,7 +141,7 @@ class Teller:
             self.tell(f"{type(error).__name__}: {error}")
 
     def start_cluster(self, *words: str) -> None:
-        """cluster NAME... [voters=abc] [seed=N] [any setting of RaftConfig=N]: boot all, with clean disks."""
+        """cluster NAME... [voters=abc] [seed=N] [format=N] [any setting of RaftConfig=N]: boot all on clean disks."""
         names = [word for word in words if "=" not in word]
         settings = dict(word.split("=") for word in words if "=" in word)
         voters = settings.pop("voters", None)
@@ -284,6 +296,11 @@ class Teller:
             learners = f", learners {''.join(held.learners)}" if held.learners else ""
             self.tell(f"{name}: voters {halves}{learners} since entry {raft.configuration_index}")
 
+    def show_format(self) -> None:
+        """format: show each one's entry format and configuration index."""
+        for name, raft in sorted(self.cluster.rafts.items()):
+            self.tell(f"{name}: format {raft.configuration.format} since entry {raft.configuration_index}")
+
     def show(self, *names: str) -> None:
         """status [NAME...]: role, term, leader, vote, log, commit index and applied index of each."""
         for name in names or sorted(self.cluster.rafts):
@@ -328,6 +345,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "change": Teller.change,
     "transfer": Teller.transfer,
     "members": Teller.show_members,
+    "format": Teller.show_format,
 }
 
 

@@ -10,7 +10,7 @@ from tests.simulation.machines_of_users import Dice
 
 
 @pytest.mark.long
-def test_runs_with_effects_cover_each_fault_and_the_switch_from_calls() -> None:
+def test_runs_with_effects_cover_each_fault_and_a_rolling_upgrade() -> None:
     reports = [run(seed, scenario="effects") for seed in (17, 18, 20)]
 
     assert [failure for report in reports for failure in report.failures] == []

@@ -8,11 +8,11 @@ from aegis_replication.simulation.trace import describe
 
 
 @pytest.mark.long
-def test_run_deposes_quiescent_leaders_and_upgrades_an_older_node() -> None:
+def test_run_deposes_quiescent_leaders_and_replays_their_heartbeats() -> None:
     report = run(18, scenario="quiet-shards")
 
     assert report.is_good, "\n\n".join(map(str, report.failures))
-    assert all(report.faults[kind] for kind in ("quiescent_leader_lost", "coalesced_replayed", "node_upgraded"))
+    assert all(report.faults[kind] for kind in ("quiescent_leader_lost", "coalesced_replayed"))
 
 
 def test_trace_shows_each_coalesced_heartbeat_as_an_append_of_its_group() -> None:

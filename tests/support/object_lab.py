@@ -99,13 +99,6 @@ class Lab(ObjectCluster):
         elif target == "#1" or not target.startswith("#"):
             super()._deliver(source, target, packet)
 
-    def downgrade(self, node, format=1):
-        """Restart a node as a program with an older entry format; by default, one without objects."""
-        self.stop(node)
-        settings = self.hosts[node].settings
-        settings.config = settings.config.replace(format_highest=format)
-        self.start(node)
-
 
 def story(**limits):
     """Run `test(lab, db)` in virtual time."""

@@ -5,11 +5,11 @@ from random import Random
 from typing import Any
 
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.configuration import Configuration, make_configuration
+from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message
 from aegis_replication._core.consensus.output import Output
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, RecoveredGroup, SnapshotMeta
-from tests.support.raft_replicas import COMMANDS, GROUP, CheckedRaft
+from tests.support.raft_replicas import COMMANDS, GROUP, CheckedRaft, configuration_of
 
 
 class Disk:
@@ -57,7 +57,7 @@ class Cluster:
         self.config = config
         self.random = Random(seed)
         self.now_ms = 0.0
-        self.bootstrap: Configuration = make_configuration(voters or self.names)
+        self.bootstrap: Configuration = configuration_of(voters or self.names)
         self.disks = {name: Disk() for name in self.names}
         self.rafts: dict[str, CheckedRaft] = {}
         self.network: list[tuple[str, str, Message]] = []

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._core.consensus.configuration import Configuration, make_configuration
 from aegis_replication._core.consensus.invariants import Watermarks, check
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -19,6 +19,7 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import (
+    FORMAT_HIGHEST,
     FRAME_HEADER_BYTES,
     NOTHING,
     Entry,
@@ -89,11 +90,16 @@ def broken(whole: Entry) -> Entry:
     return replace(whole, frame=whole.frame[:FRAME_HEADER_BYTES] + b"\xee" * len(whole.payload))
 
 
-def log_of(*terms: int, voters: Iterable[str] = "abc") -> list[Entry]:
+def configuration_of(voters: Iterable[str], **fields: Any) -> Configuration:
+    """Return a configuration in the newest format, so that no leader appends another one to switch to that."""
+    return make_configuration(voters, format=FORMAT_HIGHEST, **fields)
+
+
+def log_of(*terms: int, voters: Iterable[str] = "abc", format: int = FORMAT_HIGHEST) -> list[Entry]:
     """A log with an entry of each of these terms; the first is the group's configuration."""
     entries = [entry(term, index, b"%d" % index) for index, term in enumerate(terms, 1)]
     if terms:
-        payload = make_configuration(voters).encode()
+        payload = make_configuration(voters, format=format).encode()
         entries[0] = entry(terms[0], 1, payload, kind=CONFIGURATION, count=0)
     return entries
 
@@ -113,13 +119,14 @@ def replica(
     applied: int = 0,
     state_damage: str = "",
     seed: int = 0,
+    format: int = FORMAT_HIGHEST,
     **config: Any,
 ) -> CheckedRaft:
     """Return a follower that has just started with this term, vote and log. The `damaged` entries are corrupt."""
     if entries is None:
-        entries = log_of(*log, voters=voters)
+        entries = log_of(*log, voters=voters, format=format)
         if learners:
-            payload = make_configuration(voters, learners=learners).encode()
+            payload = make_configuration(voters, learners=learners, format=format).encode()
             entries[0] = entry(entries[0].term, 1, payload, kind=CONFIGURATION, count=0)
     last_term = entries[-1].term if entries else base.term
     entries = [broken(each) if each.index in damaged else each for each in entries]
@@ -227,7 +234,7 @@ def snapshot_meta(
     term: int, index: int, *, voters: Iterable[str] = "abc", configuration_index: int = 1, stamp: int | None = None
 ) -> SnapshotMeta:
     """The description of a snapshot at this position."""
-    configuration = make_configuration(voters).encode()
+    configuration = configuration_of(voters).encode()
     return SnapshotMeta(term, index, index if stamp is None else stamp, configuration, configuration_index)
 
 

@@ -23,7 +23,7 @@ NOT_FOR_USERS = ("docs/internals/", "docs/architecture.md", "docs/data-files.md"
 
 def main() -> int:
     """Print each difference from `removed.txt`, and return the exit code."""
-    releases = (ROOT / "docs/reference/compatibility.md").read_text("utf-8")
+    releases = (ROOT / "docs/data-files.md").read_text("utf-8")
     version, commit = re.findall(r"^\| ([\d.]+), commit `(\w+)`", releases, flags=re.MULTILINE)[0]
     command = ["git", "archive", commit, "README.md", "docs", "src"]
     archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout

@@ -22,7 +22,7 @@ def with_classes(machine: M, classes: Iterable[type[StateMachine]]) -> M:
     """
     if (key_value := key_value_of(machine)) is not None:
         key_value.instances.classes = {cls.__name__: ClassRunner(cls) for cls in classes}
-        key_value.instances.legacy.requires_classes = True
+        key_value.instances.old_data.requires_classes = True
     return machine
 
 

@@ -49,7 +49,7 @@ class Read(_Request, frozen=True, tag=4):
 
     group: GroupId
     offset: int
-    is_batched: bool = False  # whether the client reads `Chunk.following`; release 0.2.0 doesn't
+    is_batched: bool = False  # whether the reply may have `Chunk.following`
 
 
 class Release(_Request, frozen=True, tag=5):

@@ -12,7 +12,7 @@ All invariants are checked at each step. The step that breaks one raises Invaria
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import combinations
+from itertools import combinations, permutations
 from typing import Any
 
 import msgspec
@@ -350,6 +350,17 @@ class Cluster:
         self.network.heal()
         self.network.weather = CALM
         self.trace.note("network", "is healed")
+        self._connect_waiting_founders()
+
+    def _connect_waiting_founders(self) -> None:
+        """Connect each initial voter to those for which its bootstrap guard waits, as a real node's dialing would.
+
+        A node that starts while another is paused connects with it only at their first packet, and a guard sends none.
+        """
+        up = [host for host in self.hosts.values() if host.is_up]
+        for host, other in permutations(up, 2):
+            if (guard := host.engine.bootstrap_guard) is not None and other.node in guard.missing_voters:
+                self._are_connected(other, host)
 
     # --- time ---
 

@@ -1,7 +1,7 @@
 """The scenarios with a replicated class, and the faults of its leaders.
 
 In "instances", clients call and delete instances, beside plain keys, while shards move and split. In "effects", one
-object is the group's machine, and some runs begin with an entry format that logs calls.
+object is the group's machine.
 """
 
 from collections import defaultdict

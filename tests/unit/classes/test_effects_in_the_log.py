@@ -108,7 +108,7 @@ def test_split_refuses_the_effect_whose_parts_it_divides():
 
 def test_offline_recovery_keeps_the_effects_after_deferred_calls_and_the_retry_of_a_stale_one():
     live, offline = EffectLab(Account), EffectLab()
-    offline.instances.legacy.defers_commands = True
+    offline.instances.old_data.defers_commands = True
     for lab in (live, offline):
         apply_command(lab.machine, None, session=(SESSION, 0, 0))
         apply_command(lab.machine, message(CallInstance, b"k", Account.deposit, 1), entry_format=Lab.entry_format)

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -41,10 +41,10 @@ from aegis_replication.cli.importing.indexes import IndexImport
 from aegis_replication.cli.importing.queues import QueueImport
 from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.target import Target
-from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, is_status_key, state_of
 from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
 from tests.support import variants
+from tests.support.unregistered_indexes import without_registration
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -58,9 +58,9 @@ CLUSTERS = [
 on_all_clusters = pytest.mark.parametrize("db", CLUSTERS, indirect=True)
 from_both_sources = pytest.mark.parametrize("save", ["backup", "export"], indirect=True)
 with_and_without_shards = pytest.mark.parametrize("db", [("memory", None), ("memory", 2)], indirect=True)
-with_unregistered_indexes = pytest.mark.parametrize("formats", [{"format_highest": FORMAT_INDEXES - 1}], ids=["old"])
+with_unregistered_indexes = pytest.mark.parametrize("registration", [False], ids=["old"], indirect=True)
 with_both_kinds_of_index = pytest.mark.parametrize(
-    "formats", [{}, pytest.param({"format_highest": FORMAT_INDEXES - 1}, marks=pytest.mark.long)], ids=["new", "old"]
+    "registration", [True, pytest.param(False, marks=pytest.mark.long)], ids=["new", "old"], indirect=True
 )
 
 MARKS_NOTE = "until the background repair or build_indexes() has run"
@@ -73,9 +73,11 @@ class User:
 
 
 @pytest.fixture
-def formats():
-    """The options of the node that limit its entry format."""
-    return {}
+def registration(request):
+    """Whether builds register their indexes."""
+    is_registered = getattr(request, "param", True)
+    with nullcontext() if is_registered else without_registration():
+        yield is_registered
 
 
 @pytest.fixture(autouse=True)
@@ -85,13 +87,13 @@ def no_background_repair(monkeypatch):
 
 
 @pytest.fixture
-def db(aegis, request, monkeypatch, tmp_path, formats):
+def db(aegis, request, monkeypatch, tmp_path, registration):
     """A node of the cluster "orders" that commands connect to. The parameter is its store and its `shards`."""
     (store, shards), address = getattr(request, "param", ("memory", None)), f"127.0.0.1:{free_ports(1)[0]}"
     monkeypatch.setenv("AEGIS_ENDPOINTS", address)
     monkeypatch.setenv("AEGIS_TIMEOUT", "60")
     where = tmp_path / "data" if store == "disk" else None
-    options = {"listen": address, "cluster": "orders", "store": store, "shards": shards, "timeout": 60, **formats}
+    options = {"listen": address, "cluster": "orders", "store": store, "shards": shards, "timeout": 60}
     with sync.open(where, **options) as database:
         yield database
 
@@ -932,7 +934,7 @@ def log_in(aegis, monkeypatch, *writable, readable=None):
 @pytest.mark.long
 @pytest.mark.parametrize("index_role", ["", "users/a", "users/"])
 @with_both_kinds_of_index
-def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role, formats):
+def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role, registration):
     undo = save()
     users.delete("a")
     log_in(aegis, monkeypatch, "users/", *[f"__aegis__/index/{index_role}"] * bool(index_role))
@@ -940,7 +942,7 @@ def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkey
     told = undo("--prefix", "users/")
 
     assert ("check_indexes(repair=True): 'users/a'" in told) == (index_role != "users/")
-    assert owners(users) == ("-bcd" if formats and index_role != "users/" else "abcd")
+    assert owners(users) == ("-bcd" if not registration and index_role != "users/" else "abcd")
 
 
 @pytest.mark.long

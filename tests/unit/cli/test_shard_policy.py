@@ -43,12 +43,11 @@ def test_policy_prints_the_split_size_that_auto_has_raised(aegis, served):
 @pytest.mark.long
 def test_policy_says_which_settings_the_cluster_cannot_apply_yet(aegis):
     (address,) = addresses(1)
-    with sync.open(listen=address, shards="auto", format_highest=5, timeout=60) as db:
+    with sync.open(listen=address, shards="auto", timeout=60) as db:
         db.manage(Describe())
 
         ran = aegis("shard", "policy", "--endpoints", address, "--timeout", "60")
 
-    assert "neither merge nor follow load until the cluster uses entry format 6" in ran.err
     assert "replication_factor = 3 needs 3 nodes" in ran.err
 
 

@@ -21,6 +21,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     Unavailable,
 )
+from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.state_machine.commands import KeyValue, Put
 from aegis_replication.state_machine.sessions import SessionMachine
 
@@ -423,7 +424,9 @@ async def test_concurrent_requests_share_socket_writes() -> None:
     ended = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, node="n1")
+        hello = wire.Hello(
+            "client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, node="n1", format_highest=FORMAT_HIGHEST, origin=1
+        )
         writer.write(wire.encode_hello(hello))
         await reader.read(65536)
         status = {"addresses": {}, "groups": {"1": {"role": "leader"}}}

@@ -37,7 +37,7 @@ def test_dry_run_lists_the_consequences_and_changes_nothing(factor):
 
             notes = "\n".join((await Cluster(db).enable_shards(4, replication_factor=factor, dry_run=True)).notes)
 
-            assert all(text in notes for text in ("can't be undone", "etcd gateway", "older releases", "atomic"))
+            assert all(text in notes for text in ("can't be undone", "etcd gateway", "atomic"))
             assert ("on 3 of the 5 voters" in notes) == (factor is None)
             assert await local.client().shard_map() is None
 

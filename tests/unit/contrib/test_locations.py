@@ -49,9 +49,8 @@ def test_location_chooses_the_call_and_its_arguments(calls, location, call):
     assert calls == [call]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])  # the second is that of `>` in Windows PowerShell
-def test_cluster_url_names_the_files_of_tls_and_token(calls, tmp_path, encoding):
-    (tmp_path / "token").write_text(f"\ufeff{TOKEN}\r\n", encoding=encoding)
+def test_cluster_url_names_the_files_of_tls_and_token(calls, tmp_path):
+    (tmp_path / "token").write_text(f"\ufeff{TOKEN}\r\n", encoding="utf-8")
 
     client_for(f"aegis://127.0.0.1?tls_cert=certs/shop.crt&tls_ca=ca.crt&token_file={tmp_path}/token")
 

@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._core.consensus.membership import Membership
 from aegis_replication._core.protocol import wire
 from aegis_replication._server import joining
 from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import ConfigError, Refused
+from aegis_replication.log import FORMAT_PREVIOUS
 from aegis_replication.transport.client_connection import connect_tcp
 from tests.support.free_ports import addresses
 
@@ -55,10 +57,15 @@ async def test_join_returns_as_a_voter_with_ports_that_the_system_chose(monkeypa
 
 
 @pytest.mark.long
+def switch_format_only(membership, next_step=Membership.next_step):
+    """Take no automatic step once the group can log commands."""
+    return next_step(membership) if membership._state.configuration.format < FORMAT_PREVIOUS else None
+
+
 async def test_join_waits_for_the_promotion(monkeypatch, caplog):
     caplog.set_level("INFO")
     listen, peer = addresses(2)
-    monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
+    monkeypatch.setattr(Membership, "next_step", switch_format_only)
     monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 60)
     second = aegis.open("memory", node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
 
@@ -75,7 +82,7 @@ async def test_join_waits_for_the_promotion(monkeypatch, caplog):
 
 async def test_join_returns_as_a_usable_learner_if_the_promotion_is_late(monkeypatch, caplog):
     listen, peer = addresses(2)
-    monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
+    monkeypatch.setattr(Membership, "next_step", switch_format_only)
     monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 0)
     second = aegis.open(
         "memory", node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0", timeout=60

@@ -7,14 +7,9 @@ from functools import wraps
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._base.typed_decoders import decoder_of
-from aegis_replication._core.protocol import admin, wire
-from aegis_replication._core.replica import administration
 from aegis_replication._server.observability.diagnosis import setting_differences
 from aegis_replication.errors import (
-    ChangeRefused,
     ConfigError,
-    InvalidArgument,
     LimitExceeded,
     NotEverywhere,
     PermissionDenied,
@@ -108,8 +103,8 @@ async def test_per_node_settings_that_differ_from_the_cluster_are_reported():
 
 
 @virtual
-async def test_settings_change_requires_valid_values_admin_role_and_new_format():
-    async with aegis.LocalCluster(1, format_highest=2, value_bytes=2000) as cluster:
+async def test_settings_change_requires_valid_values_and_the_admin_role():
+    async with aegis.LocalCluster(1, value_bytes=2000) as cluster:
         db = cluster.client()
         await db.add_user("root", "admin")
         user = cluster.client(token=await db.add_user("shop", "write"))
@@ -119,19 +114,4 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
                 await db.cluster_settings(**bad)
         with pytest.raises(PermissionDenied):
             await user.cluster_settings(consistency_level="one")
-        with pytest.raises(ChangeRefused, match="upgrade"):
-            await db.cluster_settings(consistency_level="one")
-        assert (await db.members()).settings is None
-        assert not [*setting_differences([cluster.nodes["n1"].status_report()], "n1")]
-
-
-@pytest.mark.long
-@virtual
-async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
-    older = decoder_of(admin.Members | admin.Transfer, "not a request about members", InvalidArgument)
-    monkeypatch.setattr(administration, "decode_admin", older)
-    monkeypatch.setattr(wire, "FEATURES", wire.FEATURES & ~wire.TAKES_SNAPSHOTS)
-
-    async with aegis.open(format_highest=3) as db:
-        with pytest.raises(ChangeRefused, match="upgrade it first"):
-            await db.cluster_settings(value_bytes=2000)
+        assert (await db.members()).settings.consistency_level != "one"

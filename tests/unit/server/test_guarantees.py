@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import aegis_replication as aegis
 from aegis_replication import LocalCluster
-from aegis_replication.log import FORMAT_QUEUES
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_PREVIOUS
 from aegis_replication.state_machine.commands import Put
 from tests.support.class_deploys import NODES, Nodes
 from tests.support.queue_stories import now, story
@@ -298,20 +298,19 @@ async def test_only_the_keys_of_a_shard_without_a_majority_fail(cluster, db):
     assert await db.write_batch([Put(key.encode(), b"after") for key in served], timeout=2)
 
 
-@pytest.mark.promise("Nodes of different releases can share a cluster")
-def test_new_kind_of_write_is_refused_until_the_last_node_is_upgraded(tmp_path):
+@pytest.mark.promise("Nodes of this release and the previous one can share a cluster")
+def test_cluster_keeps_the_previous_format_under_any_leader_until_the_last_node_is_upgraded(tmp_path):
     async def main():
-        async with Nodes(tmp_path, format_highest=FORMAT_QUEUES - 1) as nodes:
+        async with Nodes(tmp_path, format_highest=FORMAT_PREVIOUS) as nodes:
             for name in ("n2", "n1", "n3"):
                 for leader in NODES:
-                    await (await nodes.lead(leader)).increment("count")
-                with pytest.raises(aegis.InvalidCommand, match="queues need entry format"):
-                    await (await nodes.lead("n1")).queue("q", str).get(timeout=1)
-                await nodes.restart(name, format_highest=FORMAT_QUEUES)
+                    await (db := await nodes.lead(leader)).increment("count")
+                    assert (await db.members()).format == FORMAT_PREVIOUS
+                await nodes.restart(name, format_highest=FORMAT_HIGHEST)
 
             db = await nodes.lead("n1")
-            await db.queue("q", str).put("job")
-            assert ((await db.queue("q", str).get()).value, await value_of(db, "count")) == ("job", b"9")
+            await asyncio.sleep(1)
+            assert ((await db.members()).format, await value_of(db, "count")) == (FORMAT_HIGHEST, b"9")
 
     run(main())
 

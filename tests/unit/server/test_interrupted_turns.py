@@ -13,7 +13,6 @@ import aegis_replication as aegis
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.crdt import PNCounter
-from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.interrupts import Interrupter
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long, quick
@@ -152,11 +151,10 @@ def test_exception_in_a_turn_reaches_the_program_and_leaves_no_partial_write(tmp
     assert counter.lines > 100
 
 
-@quick("calls-SystemExit-instance")
+@quick("SystemExit-instance")
 @pytest.mark.parametrize("name", ["class", "instance"])
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, TimeoutError])
-@pytest.mark.parametrize("logs_calls", [False, True], ids=["effects", "calls"])
-def test_interrupted_command_is_applied_at_the_next_start_only_if_its_call_was_logged(tmp_path, name, kind, logs_calls):
+def test_interrupted_command_has_no_effect_at_the_next_start(tmp_path, name, kind):
     pending = [kind("signal")]
 
     class Interrupted(Account):
@@ -168,8 +166,6 @@ def test_interrupted_command_is_applied_at_the_next_start_only_if_its_call_was_l
             self.deposits.append(Deposit(1))
 
     options = {"state_machine": Interrupted} if name == "class" else {"machines": [Interrupted]}
-    options |= LOGGED_CALLS if logs_calls else {}
-    timed_out = aegis.OutcomeUnknown if logs_calls else aegis.CommandFailed
 
     async def serve():
         async with aegis.open(tmp_path, **options) as db:
@@ -179,11 +175,11 @@ def test_interrupted_command_is_applied_at_the_next_start_only_if_its_call_was_l
         async with aegis.open(tmp_path, **options) as db:
             return tuple(await db.machine(Interrupted).halves())
 
-    with pytest.raises(timed_out if kind is TimeoutError else kind) as raised:
+    with pytest.raises(aegis.CommandFailed if kind is TimeoutError else kind) as raised:
         run(serve())
 
     assert kind in map(type, causes_of(raised.value)) or raised.value.kind == kind.__name__
-    assert run(restart()) == ((1, 1) if logs_calls else (0, 0))
+    assert run(restart()) == (0, 0)
 
 
 @quick("instance")

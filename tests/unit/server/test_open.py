@@ -19,7 +19,6 @@ from aegis_replication.errors import (
     ConfigError,
     DirectoryInUse,
     InvalidArgument,
-    LimitExceeded,
     StorageError,
     Unavailable,
     WrongIdentity,
@@ -27,7 +26,6 @@ from aegis_replication.errors import (
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
 from tests.support import steady_time, variants
-from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.free_ports import addresses
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -264,9 +262,7 @@ async def test_close_ends_the_nodes_thread(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_call_is_refused_only_if_its_entry_would_not_fit_a_log_segment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_arguments_of_a_call_may_exceed_a_log_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Scale(aegis.StateMachine):
         @aegis.command
         def weigh(self, load: bytes) -> int:
@@ -275,12 +271,6 @@ async def test_call_is_refused_only_if_its_entry_would_not_fit_a_log_segment(
     monkeypatch.setitem(DirectoryStorage.open.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
     (config := tmp_path / "aegis.toml").write_text("limits.value_bytes = 8388608")
 
-    async with aegis.open(tmp_path / "data", state_machine=Scale, config=config, **LOGGED_CALLS) as db:
-        with pytest.raises(LimitExceeded) as refusal:
-            await db.machine(Scale).weigh(bytes(COMMAND_BYTES_MAX))
-        largest = COMMAND_BYTES_MAX - (refusal.value.size - refusal.value.limit)
-
-        assert await db.machine(Scale).weigh(bytes(largest), timeout=60) == largest
     async with aegis.open(tmp_path / "effects", state_machine=Scale, config=config) as db:  # no argument is logged
         assert await db.machine(Scale).weigh(bytes(COMMAND_BYTES_MAX), timeout=60) == COMMAND_BYTES_MAX
 

@@ -142,7 +142,7 @@ class Sandbox:
         self.strangers: list[Stranger] = []
 
     def own(self, node: NodeId = "n1", **facts: Any) -> Hello:
-        return Hello(**{"role": "peer", "lowest": 1, "highest": 1, "cluster": "c", "node": node, "incarnation": 1,
+        return Hello(**{"role": "peer", "lowest": 2, "highest": 2, "cluster": "c", "node": node, "incarnation": 1,
                         "client_address": "127.0.0.1:7777", "limits": LIMITS, **facts})  # fmt: skip
 
     async def peers_port(self, peers: Mapping[NodeId, str] | None = None, **options: Any) -> TcpPeerTransport:
@@ -180,7 +180,7 @@ class Sandbox:
 
     async def client(self, address: str) -> Stranger:
         """Return a raw connection that completed the handshake as a client."""
-        stranger = await self.stranger(address, encode_hello(Hello("client", 1, 1)))
+        stranger = await self.stranger(address, encode_hello(Hello("client", 2, 2)))
         assert not (await stranger.hello()).refusal
         return stranger
 

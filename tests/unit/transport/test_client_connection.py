@@ -25,7 +25,7 @@ from aegis_replication.transport.client_connection import SILENCE_MAX, TcpClient
 from tests.support import variants
 from tests.support.free_ports import NOBODY
 
-NODE = Hello("client", 1, 1, cluster="c", node="n1", limits=Limits())
+NODE = Hello("client", 2, 2, cluster="c", node="n1", limits=Limits())
 PLENTY_SECONDS = 60.0  # says "hung"
 
 
@@ -42,7 +42,7 @@ class Ear:
     async def connect(self, address: str, *, timeout: float = PLENTY_SECONDS, ping_seconds: float = 1000.0) -> Any:
         return await connect_tcp(
             address,
-            Hello("client", 1, 1, cluster="c"),
+            Hello("client", 2, 2, cluster="c"),
             timeout=timeout,
             on_replies=self.on_replies,
             on_lost=self.lost.append,
@@ -88,7 +88,7 @@ async def test_handshake_timeout_closes_the_connection(
 
 
 async def test_handshake_refusal_is_raised_with_servers_reason(sandbox: Any) -> None:
-    refusal = Hello("peer", 1, 1, node="n1", refusal="this is n1's port for peers")
+    refusal = Hello("peer", 2, 2, node="n1", refusal="this is n1's port for peers")
     address = await sandbox.server(answering(encode_hello(refusal)))
 
     with pytest.raises(Refused, match="this is n1's port for peers"):
@@ -106,7 +106,7 @@ async def test_invalid_handshake_reply_raises_protocol_error(sandbox: Any, answe
 async def test_protocol_version_mismatch_names_both_ranges(sandbox: Any) -> None:
     address = await sandbox.server(answering(encode_hello(Hello("client", 4, 5))))
 
-    with pytest.raises(ProtocolError, match="versions 4 to 5, and this side 1 to 1"):
+    with pytest.raises(ProtocolError, match="versions 4 to 5, and this side 2 to 2"):
         await Ear().connect(address)
 
 

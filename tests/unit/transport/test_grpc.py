@@ -34,7 +34,7 @@ pytestmark = pytest.mark.linux
 
 HUNG_SECONDS = 60.0
 EXCHANGE, CHECK, WATCH = "/aegis.v1.Node/Exchange", "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
-HELLO = wire.Hello("client", 1, 1)
+HELLO = wire.Hello("client", 2, 2)
 DIRECT = [("grpc.enable_http_proxy", 0)]
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000 04 00 00000000")
 
@@ -69,7 +69,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Any, Any]:
 async def test_stubs_generated_from_documented_proto_can_call_a_node(stubs: Any) -> None:
     chunk, stub = stubs
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    hello = b"\xffAEGIS\r\n\x1a" + msgspec.msgpack.encode({"role": "client", "lowest": 1, "highest": 1})
+    hello = b"\xffAEGIS\r\n\x1a" + msgspec.msgpack.encode({"role": "client", "lowest": 2, "highest": 2})
     status = bytes([18]) + bytes(4) + (7).to_bytes(8, "little")
     sent = b"".join(len(each).to_bytes(4, "little") + each for each in (hello, status))
 

@@ -82,7 +82,7 @@ async def test_peer_on_client_port_is_refused_with_peer_address(sandbox: Any) ->
 
 async def test_incomplete_handshakes_time_out(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
-    whole = encode_hello(Hello("client", 1, 1))
+    whole = encode_hello(Hello("client", 2, 2))
     strangers = [await sandbox.stranger(port.address, whole[:seen]) for seen in (0, 1, 4, 5, 20)]
     await until(lambda: len(port.open_connections) == len(strangers))
 
@@ -126,7 +126,7 @@ async def test_connection_over_limit_is_refused_with_reason(sandbox: Any, until:
     port = await sandbox.clients_port(limits=PortLimits(connections_per_address=3))
     kept = [await sandbox.client(port.address) for _ in range(3)]
 
-    surplus = await sandbox.stranger(port.address, encode_hello(Hello("client", 1, 1)))
+    surplus = await sandbox.stranger(port.address, encode_hello(Hello("client", 2, 2)))
     refusal = (await surplus.hello()).refusal
     assert await surplus.read_to_end() == b""
     kept[0].close()
@@ -229,7 +229,7 @@ async def test_extreme_field_values_are_passed_to_handler_unchanged(sandbox: Any
 async def test_request_parsing_is_independent_of_read_boundaries(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     requests = [(COMMAND, 0, number, bytes([number]) * (number % 7)) for number in range(30)]
-    stream = encode_hello(Hello("client", 1, 1)) + b"".join(encode_request(*request) for request in requests)
+    stream = encode_hello(Hello("client", 2, 2)) + b"".join(encode_request(*request) for request in requests)
 
     for step in (1, 3, 16, 17, 18, 50, len(stream)):
         sandbox.heard.requests.clear()

@@ -146,7 +146,7 @@ async def test_silent_connections_do_not_block_peers(sandbox: Any, until: Any) -
         pytest.param({"target": "n3"}, "you reached n1, not 'n3'", id="meant-for-another"),
         pytest.param({"target": ""}, "you reached n1, not ''", id="meant-for-anybody"),
         pytest.param({"node": "n1"}, "two nodes are called n1", id="itself"),
-        pytest.param({"lowest": 2, "highest": 9}, "versions 1 to 1, and this side 2 to 9", id="newer-version"),
+        pytest.param({"lowest": 3, "highest": 9}, "versions 2 to 2, and this side 3 to 9", id="newer-version"),
         pytest.param({"lowest": 3, "highest": -3}, "versions", id="absurd-version"),
         pytest.param({"role": "client", "node": ""}, "clients connect to 127.0.0.1:7777", id="a-client"),
         pytest.param({"role": "\n\x1b[2Jadmin"}, "role '\\n\\x1b[2Jadmin' is unknown", id="unknown-role"),
@@ -230,7 +230,7 @@ async def test_announced_packet_length_is_not_preallocated(sandbox: Any, until: 
         pytest.param(
             b"".join(packet(PIECE, b"\x00" + bytes([APPEND]) * 250_000) for _ in range(5)), id="pieces-without-end"
         ),
-        pytest.param(encode_hello(Hello("peer", 1, 1)), id="a-second-handshake"),
+        pytest.param(encode_hello(Hello("peer", 2, 2)), id="a-second-handshake"),
     ],
 )
 async def test_malformed_packet_closes_connection_and_peer_can_reconnect(sandbox: Any, until: Any, data: bytes) -> None:

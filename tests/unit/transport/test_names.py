@@ -15,7 +15,7 @@ from aegis_replication.transport.names import LOOKUPS_MAX, NAMES, Names
 from tests.support import variants
 from tests.support.free_ports import NOBODY
 
-CLIENT = Hello("client", 1, 1)
+CLIENT = Hello("client", 2, 2)
 
 
 def port_of(address: str) -> str:

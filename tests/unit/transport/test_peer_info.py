@@ -58,4 +58,4 @@ def test_updating_peer_info_replaces_all_fields_except_commands() -> None:
 
 def test_cluster_name_too_long_for_handshake_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="cluster"):
-        fit_hello(Hello("peer", 1, 1, cluster="c" * 4000))
+        fit_hello(Hello("peer", 2, 2, cluster="c" * 4000))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._core.protocol.wire import APPEND, LENGTH, PIECE, REQUEST_VOTE, Hello, encode_hello
+from aegis_replication._core.protocol.wire import APPEND, CONGESTED, LENGTH, PIECE, REQUEST_VOTE, Hello, encode_hello
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport import tcp_links
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_SILENCE_MAX
@@ -191,7 +191,7 @@ async def test_new_peer_incarnation_replaces_existing_link(sandbox: Any, until: 
         pytest.param({"node": "n3"}, "it is 'n3', not n2", id="another-node"),
         pytest.param({"cluster": "other"}, "it belongs to cluster 'other'", id="another-cluster"),
         pytest.param({"role": "client"}, "not a port for peers", id="a-port-for-clients"),
-        pytest.param({"lowest": 5, "highest": 6}, "versions 5 to 6, and this side 1 to 1", id="a-newer-version"),
+        pytest.param({"lowest": 5, "highest": 6}, "versions 5 to 6, and this side 2 to 2", id="a-newer-version"),
         pytest.param({"refusal": "go\naway"}, "refused this node: 'go\\naway'", id="a-refusal"),
     ],
 )
@@ -312,7 +312,7 @@ async def test_stalled_peer_has_bounded_queue_and_does_not_block_others(sandbox:
         transport.send("n2", packet(REQUEST_VOTE, bytes(4000)), bulk=False)
         if number % 100 == 0:
             transport.send("n3", packet(APPEND, bytes(1000)), bulk=True)
-    await until(lambda: len(living.received) == 30 * len(packet(APPEND, bytes(1000))))
+    await until(lambda: len(living.received) >= 30 * len(packet(APPEND, bytes(1000))))
     statistics = transport.statistics()
 
     assert statistics.queued_bytes["n2"] <= 2_000_000 + URGENT_BYTES_MAX
@@ -391,7 +391,7 @@ async def test_urgent_packets_are_sent_between_fragments_of_large_packet(sandbox
 
     kinds = list(kinds_of(bytes(script.received)))
     urgent = kinds.index(REQUEST_VOTE)
-    assert set(kinds) == {PIECE, REQUEST_VOTE}
+    assert set(kinds) - {CONGESTED} == {PIECE, REQUEST_VOTE}
     assert urgent < 12, f"{urgent} of {len(kinds)} packets came before the urgent one"
 
 

@@ -14,7 +14,7 @@ class Upload:
     def __init__(self, port, first_bytes=100):
         self.connection, self.sent_bytes = AcceptedClient(port), 0
         self.connection.transport = Mock(**{"get_extra_info.return_value": None})
-        self.connection.data_received(encode_hello(Hello("client", 1, 1)))
+        self.connection.data_received(encode_hello(Hello("client", 2, 2)))
         self.send(first_bytes, seconds=1)
 
     def send(self, bytes_per_second, *, seconds):
@@ -31,7 +31,7 @@ class Upload:
 
 @pytest.fixture
 def port():
-    port = AcceptingPort(Hello("client", 1, 1), listen="127.0.0.1:0", limits=PortLimits(large_request_bytes=300_000))
+    port = AcceptingPort(Hello("client", 2, 2), listen="127.0.0.1:0", limits=PortLimits(large_request_bytes=300_000))
     port.handler, port.on_read, port.report = Mock(), Mock(), Mock()
     return port
 

@@ -20,7 +20,7 @@ from aegis_replication.transport.tls_layer import is_encrypted
 from tests.support import variants
 from tests.support.certificate_sets import Certificates, external
 
-HELLO = wire.Hello("client", 1, 1)
+HELLO = wire.Hello("client", 2, 2)
 BEGUN = b"\x16\x03\x01\x02\x00\x01"  # the first bytes of a TLS handshake
 
 
@@ -85,7 +85,7 @@ async def test_plaintext_caller_learns_nothing_about_the_node(sandbox, certs):
     for port in ports:
         told = await (await sandbox.stranger(port.address, wire.encode_hello(HELLO))).hello()
 
-        assert told == wire.Hello(port.own.role, 1, 1, refusal=told.refusal, refusal_code=wire.REFUSED_FOR_GOOD)
+        assert told == wire.Hello(port.own.role, 2, 2, refusal=told.refusal, refusal_code=wire.REFUSED_FOR_GOOD)
         assert "requires TLS" in told.refusal
 
 
@@ -162,7 +162,7 @@ async def test_dialed_peer_with_another_nodes_certificate_is_rejected(sandbox, c
 @variants.quick("asyncio")
 async def test_plaintext_handshake_resembling_tls_prefix_is_accepted(sandbox, certs):
     port = await port_with(sandbox, certs.good("node", "n1", mode="prefer"))
-    hellos = (wire.encode_hello(wire.Hello("client", 1, 1, python="x" * size)) for size in range(800))
+    hellos = (wire.encode_hello(wire.Hello("client", 2, 2, python="x" * size)) for size in range(800))
 
     caller = await sandbox.stranger(port.address, next(each for each in hellos if each.startswith(BEGUN[:2])))
 

@@ -76,7 +76,7 @@ def test_wildcard_listener_requires_advertise_if_it_cannot_be_derived() -> None:
 
 @variants.quick("uvloop")
 async def test_ephemeral_ports_are_advertised_after_binding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hello = Hello("client", 1, 1, cluster="aegis")
+    hello = Hello("client", 2, 2, cluster="aegis")
     monkeypatch.setattr("aegis_replication._server.assembly.greet_cluster", AsyncMock(return_value=hello))
     flags = {
         "cluster.node_id": "n1",

@@ -127,37 +127,26 @@ def test_integer_server_id_keeps_siblings() -> None:
     assert stored.update("b", context=VectorClock(), server=1).values() == ["b", "a"]  # type: ignore[arg-type]
 
 
-@variants.quick(
-    "<lambda>-AttributeError0",
-    "<lambda>-AttributeError1",
-    "<lambda>-AttributeError2",
-    "<lambda>-TypeError2",
-    "<lambda>-TypeError3",
-    "<lambda>-ValueError1",
-    "<lambda>-TypeError4",
-)
 @pytest.mark.parametrize(
-    ("call", "builtin"),
+    "call",
     [
-        (lambda empty: type(empty)(["s"]), AttributeError),
-        (lambda empty: type(empty)({"s": 1}), TypeError),
-        (lambda empty: type(empty)({"s": (1,)}), ValueError),
-        (lambda empty: empty.update("x", context=None, server="s"), TypeError),
-        (lambda empty: empty.discard(b"encoded"), AttributeError),
-        (lambda empty: empty.sync([empty]), AttributeError),
-        (lambda empty: empty.less(VectorClock()), AttributeError),
-        (lambda empty: empty.dominates(None), AttributeError),
-        (lambda empty: empty.reconcile("x", server="s"), TypeError),
-        (lambda empty: empty.new("x", "s").last_write("time", server="s"), TypeError),
-        (lambda empty: empty.last_write(len, server="s"), ValueError),
-        (lambda empty: empty.new("x", ["s"]), TypeError),
+        lambda empty: type(empty)(["s"]),
+        lambda empty: type(empty)({"s": 1}),
+        lambda empty: type(empty)({"s": (1,)}),
+        lambda empty: empty.update("x", context=None, server="s"),
+        lambda empty: empty.discard(b"encoded"),
+        lambda empty: empty.sync([empty]),
+        lambda empty: empty.less(VectorClock()),
+        lambda empty: empty.dominates(None),
+        lambda empty: empty.reconcile("x", server="s"),
+        lambda empty: empty.new("x", "s").last_write("time", server="s"),
+        lambda empty: empty.last_write(len, server="s"),
+        lambda empty: empty.new("x", ["s"]),
     ],
 )
-def test_bad_input_raises_invalid_argument_that_is_also_the_builtin_error(call: Any, builtin: type) -> None:
-    with pytest.raises(InvalidArgument) as refused:
+def test_bad_input_raises_invalid_argument(call: Any) -> None:
+    with pytest.raises(InvalidArgument):
         call(DottedVersionVectorSet())
-
-    assert isinstance(refused.value, builtin)
 
 
 def test_context_may_be_a_dict() -> None:

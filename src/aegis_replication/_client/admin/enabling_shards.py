@@ -22,10 +22,9 @@ from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCom
 from aegis_replication.shard.catalog import Sharding
 
 _CONSEQUENCES: Final = (
-    "this can't be undone: the strategy is fixed, and no node can return to an older release",
+    "this can't be undone: the strategy is fixed, and the shards can't become one group again",
     "calls pause during the change and each split; with the memory store, the pause grows with the data",
     "the etcd gateway stops working",
-    "running clients of older releases must be restarted",
     "get_many, list, scan, count and delete_range are no longer atomic; transactions and snapshots remain so",
     "versions are comparable, and watch events are ordered, only within a shard",
 )

@@ -10,7 +10,6 @@ from weakref import WeakValueDictionary
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.link import Link
-from aegis_replication._core.consensus.peer_info import OPENS_TUNNELS
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import AegisError, Refused, Unauthenticated, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
@@ -145,8 +144,8 @@ class LinkOpener:
             hello = link.connection.hello
             link.cluster_id = hello.origin
             self._verify(link)
-            if link.is_unverified or not hello.features & OPENS_TUNNELS:
-                raise Unavailable(f"{hello.node} opens no tunnels")
+            if link.is_unverified:
+                raise Unavailable(f"{hello.node} doesn't know its cluster yet, and so opens no tunnels")
             self._log_in(link)
             link.connection.send(wire.encode_request(wire.TUNNEL, 0, 1, node.encode()))
             status, why = await outcome

@@ -17,7 +17,7 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptio
 from aegis_replication._client.spans import scan_pages
 from aegis_replication._client.transactions.resources import Xid
 from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX, FENCE
-from aegis_replication.errors import IncompatibleVersion, Unavailable
+from aegis_replication.errors import Unavailable
 from aegis_replication.state_machine.commands import (
     Batch,
     CompareAndSet,
@@ -82,17 +82,13 @@ class DecisionLog:
     async def _cluster_id(keys: LogKeys) -> str:
         """Return the cluster id, which a restore changes. A new cluster serves reads before it has committed one.
 
-        Raises Unavailable if the id doesn't come in time, and IncompatibleVersion if the nodes can't report it.
+        Raises Unavailable if the id doesn't come in time.
         """
         identity, now = keys.identity, asyncio.get_running_loop().time
         deadline, contact = now() + keys.seconds, Get(DECISIONS_PREFIX.encode())
         if not identity.cluster_id:
             await keys.read(contact)  # connects to the leader, which reports the id as soon as it has one
         while not identity.cluster_id:
-            if not identity.expects_id:
-                raise IncompatibleVersion(
-                    "external resources need nodes that report their cluster id: upgrade the nodes"
-                )
             if now() >= deadline:
                 raise Unavailable("the cluster is new, and hasn't recorded its id yet; nothing was written: try again")
             await asyncio.sleep(_ID_POLL_SECONDS)

@@ -23,7 +23,7 @@ _DIGESTED_PER_COST: Final = 16
 _SLICE_ENTRIES: Final = 1000
 _SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single entry
 
-# Begins a slice that holds a Lifecycle or a Horizon. Older clients pass it on, and older nodes refuse the copy.
+# Begins a slice that holds a Lifecycle or a Horizon.
 _METADATA_PREFIX: Final = b"\xc1"
 _decode_metadata: Final = decoder_of(Lifecycle | Horizon, "malformed metadata in a copy of objects", UndecodableBytes)
 

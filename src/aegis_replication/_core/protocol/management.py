@@ -80,14 +80,13 @@ class SetPolicy(_Request, frozen=True, tag="policy"):
     auto_rebalance: bool | None = None
     replace_after_ms: int | None = None
     split_bytes: int | None = None
-    # These need entry format 6. An older leader ignores them, which the answer's `sharding` shows.
     auto: bool | None = None
     adaptive: bool | None = None
     busy_requests: int | None = None
 
 
 class SetReplicationFactor(_Request, frozen=True, tag="factor"):
-    """Change the number of replicas of every shard. Older nodes would ignore a new field of SetPolicy."""
+    """Change the number of replicas of every shard."""
 
     factor: int
     is_dry_run: bool = False

@@ -7,7 +7,7 @@ Reading order:
 3. `classes`: the interface to a user's class, which `_classes` implements.
 4. `table`, `state`: the instances of one class, and of all classes in a group.
 5. `snapshots`: their stored form.
-6. `legacy`: the entry formats before effects, in which each replica runs each call.
+6. `old_data`: the entry formats before effects, in which each replica runs each call.
 
 Invariants:
 

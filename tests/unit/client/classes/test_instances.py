@@ -10,14 +10,12 @@ from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
-    AegisError,
     CommandFailed,
     ConfigError,
     InvalidArgument,
     InvalidCommand,
     PermissionDenied,
 )
-from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.instance_lab import Account, Notes
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -97,9 +95,6 @@ def test_invalid_instance_calls_raise_errors_that_name_the_cause():
         async with aegis.open(state_machine=Account) as db:
             with pytest.raises(InvalidCommand, match="replicates Account"):
                 await db.instance(Account, "k").deposit()
-        async with aegis.open(machines=BOTH, format_highest=2) as db:
-            with pytest.raises(InvalidCommand, match="entry format 3"):
-                await db.instance(Account, "k").deposit()
 
     run(main())
 
@@ -145,33 +140,6 @@ def test_roles_apply_to_the_key_of_an_instance(shards):
     run(main())
 
 
-@pytest.mark.long
-@with_and_without_shards
-def test_calls_are_logged_once_a_rolling_update_has_brought_their_class_to_all_members(tmp_path, shards):
-    names = ["n1", "n2", "n3"]
-
-    def node(name, machines=()):
-        options = {"peers": names, "shards": shards, "machines": machines, **LOGGED_CALLS}
-        return aegis.open(tmp_path / name, node_id=name, **options).start()
-
-    async def main():
-        nodes = list(await asyncio.gather(*map(node, names)))
-        try:
-            for number, name in enumerate(names):
-                await nodes[0].increment("writes")
-                with pytest.raises(InvalidCommand, match=f"n[{number + 1}-3] has no class Account"):
-                    await nodes[0].instance(Account, "k").deposit()
-                await nodes[number].close()
-                nodes[number] = await node(name, BOTH)
-                await asyncio.sleep(1.0)
-
-            assert await deposit_all(nodes[0]) == {1}
-        finally:
-            await asyncio.gather(*[each.close() for each in nodes])
-
-    run(main())
-
-
 def test_instances_survive_a_split_a_move_and_a_killed_node():
     async def main():
         async with aegis.LocalCluster(3, machines=BOTH, shards=1, seed=1, timeout=30.0) as local:
@@ -213,27 +181,9 @@ def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
 
 @pytest.mark.long
 @with_and_without_shards
-def test_node_fails_without_a_class_whose_calls_are_in_its_log(tmp_path, shards):
+def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards):
     async def main():
-        async with aegis.open(tmp_path, machines=BOTH, shards=shards, **LOGGED_CALLS) as db:
-            await deposit_all(db)
-
-        with pytest.raises(AegisError, match="has no class Account"):
-            async with aegis.open(tmp_path) as db:
-                await db.count()
-
-        async with aegis.open(tmp_path, machines=BOTH) as db:
-            assert await deposit_all(db) == {2}
-
-    run(main())
-
-
-@pytest.mark.long
-@with_and_without_shards
-@pytest.mark.parametrize("log", [{}, LOGGED_CALLS], ids=["effects", "calls"])
-def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards, log):
-    async def main():
-        async with aegis.LocalCluster(3, machines=BOTH, shards=shards, directory=tmp_path, seed=1, **log) as cluster:
+        async with aegis.LocalCluster(3, machines=BOTH, shards=shards, directory=tmp_path, seed=1) as cluster:
             await deposit_all(db := cluster.client())
             await db.machine(Notes).write("title", LONG)
             await asyncio.sleep(0.5)

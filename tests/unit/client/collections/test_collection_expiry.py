@@ -142,20 +142,6 @@ async def test_a_ttl_that_changes_during_a_transaction_is_kept(db: aegis.Client,
     assert (await sessions.get("ada"), await db.ttl("s/ada")) == (Session("b"), ABOUT_AN_HOUR)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("indexes", [[], [Index("page")]], ids=["plain", "indexed"])
-async def test_writes_keep_the_remaining_time_before_entry_format_9(tmp_path: Any, indexes: list[Index]) -> None:
-    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 8\n")
-    async with aegis.open(tmp_path / "data", config=config) as db:
-        sessions = db.collection("s/", Session, indexes=indexes)
-        await sessions.put("ada", Session("a"), ttl=HOUR, keep_ttl=True)
-
-        version = await sessions.put("ada", Session("b"), ttl=9 * HOUR, keep_ttl=True)
-
-        assert await sessions.cas("ada", Session("x"), expect_version=0, keep_ttl=True) == Swap(False, version)
-        assert (await sessions.get("ada"), await db.ttl("s/ada")) == (Session("b"), ABOUT_AN_HOUR)
-
-
 def test_blocking_writes_keep_the_ttl() -> None:
     with sync.open() as db:
         sessions = db.collection("s/", Session, indexes=[Index("page")])

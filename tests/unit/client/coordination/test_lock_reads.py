@@ -6,9 +6,8 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._client.coordination import lock, lock_reads
+from aegis_replication._client.coordination import lock
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._core.protocol import wire
 from aegis_replication._keys.coordination import arrivals
 from aegis_replication.cluster import Cluster
 from aegis_replication.state_machine.coordination import Revoke, SelectLock
@@ -74,38 +73,6 @@ def test_queue_beyond_the_limit_of_the_index_admits_waiters_in_order(monkeypatch
     monkeypatch.setattr(arrivals, "KEYS_MAX", 3)
 
     with_client(admits_in_order)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("error", [aegis.errors.InvalidCommand, aegis.PermissionDenied, AssertionError])
-def test_older_leader_admits_waiters_in_order(error, monkeypatch):
-    ask = Topology.ask
-
-    async def refuse(topology, shard, query, *options):
-        if type(query) is SelectLock:
-            raise error("unknown query")
-        return await ask(topology, shard, query, *options)
-
-    monkeypatch.setattr(Topology, "ask", refuse)
-    if error is AssertionError:  # a leader that is known to be older isn't asked
-        monkeypatch.setattr(wire, "SELECTS_LOCKS", 1 << 60)
-
-    with_client(admits_in_order)
-
-
-@pytest.mark.long
-def test_waiters_of_a_semaphore_share_their_reads_from_an_older_leader(monkeypatch):
-    async def check(db):
-        async with db.semaphore("a", 2), db.semaphore("a", 2):
-            with patch.object(lock_reads, "read_pages", side_effect=lock_reads.read_pages) as read:
-                waiters = asyncio.gather(*[enter(db.semaphore("a", 2)) for _ in range(10)])
-                await asyncio.sleep(1)
-        await waiters
-        assert 0 < read.call_count < 10
-
-    monkeypatch.setattr(wire, "SELECTS_LOCKS", 1 << 60)
-
-    with_client(check)
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from aegis_replication.state_machine.index_commands import MARKED, SEALED, state
 from aegis_replication.state_machine.store import Cut
 from tests.support import variants
 from tests.support.indexed_users import BY_CITY, BY_EMAIL, User, _db, _old, _users, found, one_group  # noqa: F401
+from tests.support.unregistered_indexes import without_registration
 
 
 @pytest.fixture(autouse=True)
@@ -641,27 +642,21 @@ async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users:
 @pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", "disk"])
 async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
-    tmp_path: Any, store: str, monkeypatch: Any, caplog: Any
+    tmp_path: Any, store: str, monkeypatch: Any
 ) -> None:
-    def options(format_highest: int) -> dict[str, Any]:
-        (config := tmp_path / "node.toml").write_text(f"[raft]\nformat_highest = {format_highest}\n")
-        return {"config": config, "store": store}
-
     monkeypatch.setattr(maintenance, "clean_in_background", cleanup.clean_in_background)
     monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 60)
-    async with aegis.open(tmp_path / "data", **options(7)) as db:
-        users = db.collection("users/", User, indexes=[BY_EMAIL])
-        await users.build_indexes()
-        await users.put("ada", User("a@x"))
-        await db.put("users/bob", '{"email": "b@x"}')
-        assert "won't notice writers that bypass it" in caplog.text
-
-    async with aegis.open(tmp_path / "data", **options(8)) as db:
+    with without_registration():
+        async with aegis.open(tmp_path, store=store) as db:
+            users = db.collection("users/", User, indexes=[BY_EMAIL])
+            await users.build_indexes()
+            await users.put("ada", User("a@x"))
+            await db.put("users/bob", '{"email": "b@x"}')
+    async with aegis.open(tmp_path, store=store) as db:
         users = db.collection("users/", User, indexes=[BY_EMAIL])
         assert await found(users, email="b@x") == ["bob"]
         await db.put("users/eve", '{"email": "e@x"}')
-
-    async with aegis.open(tmp_path / "data", **options(8)) as db:
+    async with aegis.open(tmp_path, store=store) as db:
         assert await found(db.collection("users/", User, indexes=[BY_EMAIL]), email=Interval()) == ["ada", "bob", "eve"]
 
 
@@ -670,20 +665,10 @@ async def unregistered(db: Any, monkeypatch: Any) -> Any:
     """A collection whose index an earlier release has built, and which lacks the entry of a@x."""
     monkeypatch.setattr(maintenance, "clean_in_background", cleanup.clean_in_background)
     monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 60)
-    with patch.object(Registry, "register", side_effect=aegis.errors.InvalidCommand("unknown command")):
+    with without_registration():
         await (users := db.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
     await db.put("users/ada", '{"email": "a@x"}')
     return users
-
-
-@one_group
-async def test_a_built_index_is_left_alone_while_it_cannot_be_registered(db: Any, unregistered: Any) -> None:
-    before = [item async for item in db.scan()]
-
-    with patch.object(Registry, "register", side_effect=aegis.errors.InvalidCommand("unknown command")):
-        await unregistered.build_indexes()
-
-    assert [item async for item in db.scan()] == before
 
 
 @one_group
@@ -703,31 +688,13 @@ async def test_a_write_in_a_transaction_waits_for_the_registration(db: Any, unre
         await db.transact(lambda tx: unregistered.within(tx).put("eve", User("a@x")))
 
 
-@pytest.mark.long
-async def test_a_client_keeps_trying_to_register_an_index_until_the_upgrade(
-    tmp_path: Any, repairs: list[Any], monkeypatch: Any
-) -> None:
-    monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 0)
-    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 7\n")
-    async with aegis.open(tmp_path / "data", config=config) as db:
-        users = db.collection("users/", User, indexes=[BY_EMAIL])
-        await users.build_indexes()
-        await found(users, email="a@x")
-        await repairs[0]()
-        repairs.clear()
-
-        await found(users, email="a@x")
-
-        assert repairs
-
-
 async def test_a_reader_that_cannot_register_an_index_logs_a_warning(
     tmp_path: Any, repairs: list[Any], monkeypatch: Any, caplog: Any
 ) -> None:
     monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 0)
-    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 7\n")
-    async with aegis.open(tmp_path / "data", config=config) as db:
-        await db.collection("users/", User, indexes=[BY_EMAIL]).build_indexes()
+    async with aegis.open(tmp_path / "data") as db:
+        with without_registration():
+            await db.collection("users/", User, indexes=[BY_EMAIL]).build_indexes()
         await db.add_user("root", "admin")
         token = await db.add_user("reader", "read")
     caplog.clear()

@@ -282,19 +282,6 @@ async def test_seal_changes_when_a_scan_marks_another_record(db: Any, users: Any
     assert after != before
 
 
-@pytest.mark.long
-async def test_invalid_record_stays_unsealed_before_entry_format_9(tmp_path: Any) -> None:
-    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 8\n")
-    async with aegis.open(tmp_path / "data", config=config) as database:
-        await (records := database.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
-        await database.put("users/ada", INVALID)
-
-        await records.build_indexes()
-
-        assert not has_seal(await status_of(database, records))
-        assert await found(database.collection("users/", NewUser, indexes=[BY_EMAIL]), email="a@x") == ["ada"]
-
-
 def with_unknown_value() -> list[Any]:
     return [Literal["free"], Literal["free", "pro"], "pro"]
 

@@ -8,7 +8,7 @@ from aegis_replication.errors import Refused, Unavailable
 
 
 def hello(*, is_sharded, features=REPORTS_ORIGIN):
-    return Hello("client", 1, 1, cluster="c", is_sharded=is_sharded, features=features)
+    return Hello("client", 2, 2, cluster="c", is_sharded=is_sharded, features=features)
 
 
 def test_client_whose_first_node_had_no_cluster_id_accepts_shards():
@@ -24,7 +24,6 @@ def test_client_whose_first_node_had_no_cluster_id_accepts_shards():
     ("first", "first_id", "has_shards"),
     [
         pytest.param(hello(is_sharded=False), 8, True, id="another id"),
-        pytest.param(hello(is_sharded=False, features=0), 0, True, id="a version without ids"),
         pytest.param(hello(is_sharded=True), 0, False, id="shards are lost"),
     ],
 )

@@ -181,10 +181,9 @@ def test_connection_that_ends_right_after_its_handshake_is_not_reported_as_silen
     ("change", "error", "text"),
     [
         ({}, Unauthenticated, "not authenticated at a"),
-        ({"features": wire.REPORTS_ORIGIN}, Unavailable, "a opens no tunnels"),
-        ({"origin": 0}, Unavailable, "a opens no tunnels"),
+        ({"origin": 0}, Unavailable, "a doesn't know its cluster yet"),
     ],
-    ids=["user removed", "downgraded", "new directory"],
+    ids=["user removed", "new directory"],
 )
 def test_error_says_why_a_former_relay_is_unusable(change: dict[str, Any], error: Any, text: str) -> None:
     class Relaying(Network):

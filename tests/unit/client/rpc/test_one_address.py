@@ -246,7 +246,7 @@ async def test_error_says_why_the_relay_has_opened_no_tunnel() -> None:
 
 def outside_book(features: int = wire.FEATURES) -> AddressBook:
     book = AddressBook(["forward:1"])
-    book.on_connected("forward:1", wire.Hello("client", 1, 1, node="n1", client_address="n1:1", features=features))
+    book.on_connected("forward:1", wire.Hello("client", 2, 2, node="n1", client_address="n1:1", features=features))
     book.add({"n2": "n2:1", "n3": "n3:1"})
     return book
 
@@ -255,7 +255,7 @@ def inside_book() -> AddressBook:
     book = AddressBook(["n1:1", "n2:1", "n3:1"])
     for node in NODES:
         book.on_connected(
-            f"{node}:1", wire.Hello("client", 1, 1, node=node, client_address=f"{node}:1", features=wire.FEATURES)
+            f"{node}:1", wire.Hello("client", 2, 2, node=node, client_address=f"{node}:1", features=wire.FEATURES)
         )
     return book
 
@@ -287,10 +287,6 @@ def test_relay_that_answers_is_preferred() -> None:
     book.on_dialing("n2:1", 0.0)
 
     assert book.relay_for("n1:1", DIRECT_ONLY_SECONDS) == ("n3:1", "n1")
-
-
-def test_node_of_an_earlier_release_is_no_relay() -> None:
-    assert outside_book(features=0).relay_for("n2:1", 0.0) is None
 
 
 def test_failed_tunnel_is_not_tried_again_at_once() -> None:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from aegis_replication._client.rpc.address_book import DIRECT_ONLY_SECONDS, ENDPOINTS_MAX, OPENS_TUNNELS, AddressBook
+from aegis_replication._client.rpc.address_book import DIRECT_ONLY_SECONDS, ENDPOINTS_MAX, AddressBook
 from aegis_replication._core.protocol.status import StatusReport
 
 
@@ -12,7 +12,7 @@ from aegis_replication._core.protocol.status import StatusReport
 def test_forgotten_address_stays_a_relay_only_if_it_was_given(given, relay):
     book = AddressBook([given])
     book.add({"a": "a:1"})
-    book.on_connected("a:1", SimpleNamespace(node="a", client_address="a:1", features=OPENS_TUNNELS))
+    book.on_connected("a:1", SimpleNamespace(node="a", client_address="a:1"))
 
     book.add({f"n{number}": f"n{number}:1" for number in range(ENDPOINTS_MAX)})
     book.on_dialing("n0:1", 0)

@@ -10,12 +10,13 @@ from aegis_replication._base.shared_files import Answer, SharedFiles
 from aegis_replication._client.sharing import dialer
 from aegis_replication._client.sharing.wishes import Wishes
 from aegis_replication.errors import Unavailable
+from aegis_replication.log import FORMAT_HIGHEST
 
 WISHES = Wishes(settings={"limits.value_bytes": 4_000_000})
 
 
 def node(number, wishes):
-    return Answer(wishes=msgspec.to_builtins(wishes), node=number)
+    return Answer(wishes=msgspec.to_builtins(wishes), node=number, format_highest=FORMAT_HIGHEST)
 
 
 @pytest.mark.parametrize("first", [None, node(1, WISHES)], ids=["started", "found"])

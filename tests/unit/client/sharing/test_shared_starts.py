@@ -18,6 +18,7 @@ from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
 from aegis_replication._server.shared_node import SharedNode
 from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, StorageError, Unavailable
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_PREVIOUS
 from tests.support import variants
 
 
@@ -27,7 +28,7 @@ def process(opened, *classes):
 
 
 def answer_of(wishes, **state):
-    return Answer(wishes=msgspec.to_builtins(wishes), node=1, **state)
+    return Answer(wishes=msgspec.to_builtins(wishes), node=1, **{"format_highest": FORMAT_HIGHEST} | state)
 
 
 class FakeNodes:
@@ -202,3 +203,22 @@ async def test_silence_during_a_start_is_explained_by_the_last_failure(nodes, tm
         await client.ensure_node()
 
     assert "no module rates" in client.explain_silence()
+
+
+async def test_node_of_an_old_entry_format_is_replaced_once_its_programs_have_ended(nodes, tmp_path, monkeypatch):
+    nodes.answer = answer_of(process(1), format_highest=FORMAT_PREVIOUS - 1)
+    monkeypatch.setattr(SharedFiles, "stop", Mock(return_value=Answer(is_stopping=True)))
+
+    await SharedDialer(tmp_path, process(1)).ensure_node()
+
+    assert len(nodes.orders) == 1
+
+
+async def test_node_of_an_old_entry_format_is_left_to_the_programs_that_use_it(nodes, tmp_path, monkeypatch):
+    nodes.answer = answer_of(process(1), format_highest=FORMAT_PREVIOUS - 1)
+    monkeypatch.setattr(SharedFiles, "stop", Mock(return_value=nodes.answer))
+
+    with pytest.raises(aegis.IncompatibleVersion, match="stop them all, and start them with this release"):
+        await SharedDialer(tmp_path, process(1)).ensure_node()
+
+    assert not nodes.orders

@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._client.rpc import address_book
 from aegis_replication._server.node.turn_host import TurnHost
-from aegis_replication.errors import IncompatibleVersion, Unavailable
+from aegis_replication.errors import Unavailable
 from tests.support.fake_resources import FakeResource
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -39,10 +38,3 @@ def test_enlist_waits_for_the_cluster_id():
 def test_wait_for_the_cluster_id_ends_at_the_timeout():
     with pytest.raises(Unavailable, match="hasn't recorded its id"):
         run(recover(timeout=1))
-
-
-def test_nodes_that_cannot_report_an_id_need_an_upgrade(monkeypatch):
-    monkeypatch.setattr(address_book, "TRACKS_CHANGES", 0)
-
-    with pytest.raises(IncompatibleVersion, match="upgrade the nodes"):
-        run(recover(timeout=10))

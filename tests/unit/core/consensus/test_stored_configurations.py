@@ -6,7 +6,15 @@ from msgspec.structs import replace
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.configuration import ConfigurationStack, Intervention, make_configuration
 from aegis_replication.log import EntryId
-from tests.support.raft_replicas import CONFIGURATION, entry, replica, replicating, request_vote, snapshot_meta
+from tests.support.raft_replicas import (
+    CONFIGURATION,
+    configuration_of,
+    entry,
+    replica,
+    replicating,
+    request_vote,
+    snapshot_meta,
+)
 
 
 @pytest.mark.parametrize(("committed", "may_vote"), [(1, True), (2, False)])
@@ -29,7 +37,7 @@ def test_only_a_founder_takes_the_cluster_id_from_its_snapshot(directories, orig
 
 
 def test_leaving_member_with_a_known_directory_keeps_its_progress():
-    configuration = replace(make_configuration("abc"), incarnations={"c": 5})
+    configuration = configuration_of("abc", incarnations={"c": 5})
     raft = replicating(entries=[entry(1, 1, configuration.encode(), kind=CONFIGURATION, count=0)])
 
     raft.propose_change(Remove("c"))

@@ -12,11 +12,11 @@ from aegis_replication._core.protocol.management import Rebalance, SetPolicy, Sp
 from aegis_replication._core.sharding import adapting, decisions, merges, orders, splits
 from aegis_replication._core.sharding.balancing import FOLLOWER_SHARE
 from aegis_replication._core.sharding.node_reports import NodeReports
-from aegis_replication.errors import ChangeRefused, InvalidArgument
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard import Site
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.shard.reports import ReplicaReport, Report
-from tests.support.variants import long, quick
+from tests.support.variants import long
 
 PERIOD_MS = 300
 MIB = 2**20
@@ -49,13 +49,12 @@ def middle(parts, low, high):
 class Model:
     """Nodes that carry out each order within one period, and report their load with noise."""
 
-    def __init__(self, nodes, sharding=AUTO, *, seed=1, zones=1, entry_format=6):
+    def __init__(self, nodes, sharding=AUTO, *, seed=1, zones=1):
         print(f"seed {seed}")
         self.random, self.load, self.data = Random(seed), [], []
         self.history = []  # in bytes, like `data`
         self.sites = {f"n{number}": Site(f"h{number}", f"z{number % zones}") for number in range(nodes)}
         self.reports = NodeReports(PERIOD_MS, 0)
-        self.reports.entry_format = entry_format
         for node, site in self.sites.items():
             self.reports.add(node, Report(0, 0, {}, site=site))
         self.catalog = decisions.initial_catalog(sharding, Configuration(tuple(self.sites)), self.reports)
@@ -221,30 +220,23 @@ def test_auto_raises_the_split_size_so_that_data_never_reaches_the_shard_limit()
     assert not list(splits.oversized(model.catalog, model.reports))
 
 
-@quick("sharding0-6")
-@pytest.mark.parametrize(("sharding", "entry_format"), [(Sharding("range"), 6), (AUTO, 5)])
-def test_cluster_ignores_load_until_it_opts_in_and_all_nodes_support_that(sharding, entry_format):
-    model = Model(9, sharding, entry_format=entry_format)
+def test_cluster_ignores_load_until_it_opts_in():
+    model = Model(9, Sharding("range"))
     model.load = [(0, 1, 40_000)]
 
     assert model.run(20) == 0
-    model.reports.entry_format = 6
     model.ask(SetPolicy(adaptive=True))
     model.run(20)
     assert model.count > 1
 
 
 @pytest.mark.parametrize(
-    ("request_", "entry_format", "error", "message"),
-    [
-        (SetPolicy(auto=True), 5, ChangeRefused, "auto needs entry format 6"),
-        (SetPolicy(adaptive=False), 6, InvalidArgument, "turn off auto too"),
-        (SetPolicy(busy_requests=0), 6, InvalidArgument, "give 1 to"),
-    ],
+    ("request_", "message"),
+    [(SetPolicy(adaptive=False), "turn off auto too"), (SetPolicy(busy_requests=0), "give 1 to")],
 )
-def test_invalid_policy_is_refused(request_, entry_format, error, message):
-    with pytest.raises(error, match=message):
-        Model(3, entry_format=entry_format).ask(request_)
+def test_invalid_policy_is_refused(request_, message):
+    with pytest.raises(InvalidArgument, match=message):
+        Model(3).ask(request_)
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Tests of replica moves: no voting replica is lost, and no deleted replica counts towards a majority."""
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
@@ -77,7 +78,7 @@ def test_stale_catalog_does_not_bootstrap_moved_shard_again(cluster):
 
 
 @pytest.mark.long
-def test_a_wiped_node_votes_in_no_shard(cluster):
+def test_a_wiped_node_votes_in_no_shard(cluster, monkeypatch):
     """n2 lacks a write that n1 and n3 acknowledged. n3's new directory reads the catalog from its first entry on."""
     cluster.cut("n2", SHARD)
     cluster.put(b"key", b"second")
@@ -89,17 +90,21 @@ def test_a_wiped_node_votes_in_no_shard(cluster):
     before_wipe = cluster.raft("n5", 0).log.last_index
 
     def drops(source, target, group, message):
-        if source == "n3" and isinstance(message, Report):
-            return True  # or the next revision would reach n3 in one batch with the old ones
-        is_later = isinstance(message, AppendEntries) and message.entries and message.previous.index > before_wipe
-        return "n1" in (source, target) if group else target == "n3" and is_later
+        return group and "n1" in (source, target)
+
+    def withhold_the_next_revision(source, target, group, message, deliver=cluster._not_dropped):
+        if target == "n3" and not group and isinstance(message, AppendEntries):
+            message = replace(message, entries=[each for each in message.entries if each.index <= before_wipe + 1])
+        return deliver(source, target, group, message)
 
     cluster.drops = drops
+    monkeypatch.setattr(cluster, "_not_dropped", withhold_the_next_revision)
     cluster.join("n3", voter=False)
     cluster.pass_time(1500)
 
     assert cluster.engines["n3"].catalog.held_by("n3") == [SHARD], "the old catalog names it"
     assert cluster.leader(SHARD) is None
+    monkeypatch.undo()
     cluster.heal()
     cluster.rest()
     assert (len(cluster.holders()), cluster.get(b"key")) == (3, b"second")

@@ -11,6 +11,7 @@ from aegis_replication._core.replica.events import Received, SnapshotFailed, Sna
 from aegis_replication._core.sharding import splits
 from aegis_replication._core.sharding.shard_machine import Release, Split
 from aegis_replication._keys.store.divided_rows import LoadedPiece
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_PREVIOUS
 from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
 from tests.support import variants
@@ -78,7 +79,7 @@ def assert_is_split(cluster):
 @pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_followers_divide_their_rows_before_the_split_unless_the_announcement_is_lost(is_lost):
-    cluster = filled(format_highest=6)
+    cluster = filled()
     cluster.drops = lambda source, target, group, message: is_lost and isinstance(message, PrepareSplit)
 
     order_unsaved(cluster)
@@ -164,15 +165,16 @@ def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3), (4, 4)])
-def test_new_shard_inherits_format_3_or_later_while_a_voter_is_down(parent, first):
-    cluster = filled(format_highest=parent)
+@pytest.mark.parametrize("entry_format", [FORMAT_PREVIOUS, FORMAT_HIGHEST])
+def test_new_shard_inherits_the_entry_format_while_a_voter_is_down(entry_format):
+    cluster = filled(format_highest=entry_format)
     cluster.kill("n3")
 
     cluster.split(b"m")
 
-    assert cluster.raft("n1").configuration.format == parent
-    assert [cluster.raft(name, NEW).configuration.format for name in ("n1", "n2")] == [first, first]
+    assert {cluster.raft(name, shard).configuration.format for name in ("n1", "n2") for shard in (SHARD, NEW)} == {
+        entry_format
+    }
 
 
 @pytest.mark.long

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from aegis_replication._core.sharding import decisions, splits
 from aegis_replication._core.sharding.node_reports import NodeReports
-from aegis_replication.log import FORMAT_ENGINE_SPLITS
 from aegis_replication.shard.catalog import Catalog, CatalogNode, Placement, Sharding, SplitOrder
 from aegis_replication.shard.map import Shard
 from aegis_replication.shard.reports import ReplicaReport, Report
@@ -21,7 +20,7 @@ def view(ordered, obstacle):
         placements[shard] = Placement(Shard(shard, *bounds, 1, voters), voters, 1, 1, voters, split=order)
         replicas[shard] = ReplicaReport(None, led_term=1, is_oversized=True, split_obstacle=obstacle if order else "")
     heard = NodeReports(300, 0)
-    heard.entry_format, heard.is_weighted = FORMAT_ENGINE_SPLITS, True
+    heard.is_weighted = True
     heard.add("n1", Report(0, 1, replicas))
     heard.add("n2", Report(0, 1, {}))
     sharding = Sharding("range", replication_factor=1, auto=True)

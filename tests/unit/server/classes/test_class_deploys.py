@@ -9,8 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import CommandFailed, InvalidCommand
-from aegis_replication.log import FORMAT_EFFECTS
-from tests.support.class_deploys import LOGGED_CALLS, NODES, WAYS, Nodes, release, replicating
+from tests.support.class_deploys import NODES, WAYS, Nodes, release, replicating
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -304,57 +303,3 @@ def test_shard_of_large_instances_is_split_by_its_size():
 
 
 # --- the switch from logged calls to effects ---
-
-
-@in_one_way_unless_long
-@pytest.mark.parametrize("stop", ["at once", "after a query", "after a command"])
-def test_class_may_change_after_one_start_with_the_new_entry_format(tmp_path, way, stop):
-    old, new = account(), account("self.balance = 0")
-
-    async def main():
-        async with aegis.open(tmp_path, **replicating(way, old), **LOGGED_CALLS) as db:
-            await db.machine(old).pay(10)
-        async with aegis.open(tmp_path, **replicating(way, old)) as db:
-            if stop != "at once":
-                await (db.machine(old).total() if stop == "after a query" else db.machine(old).pay(0))
-        async with aegis.open(tmp_path, **replicating(way, new)) as db:
-            assert await db.machine(new).total() == 90
-
-    run(main())
-
-
-@pytest.mark.parametrize("way", ["machines", *long("state_machine", "disk", "shards")])
-def test_class_may_change_after_a_rolling_switch_to_the_new_entry_format(tmp_path, way):
-    old, new = account(), account("self.balance = 0")
-
-    async def main():
-        async with Nodes(tmp_path / "running", **replicating(way, old), **LOGGED_CALLS) as nodes:
-            for name in NODES:
-                await nodes[name].machine(old).pay(10)
-                await nodes.restart(name, format_highest=FORMAT_EFFECTS)
-            await asyncio.sleep(5)
-            shutil.copytree(tmp_path / "running", tmp_path / "crashed")
-        async with Nodes(tmp_path / "crashed", **replicating(way, new)) as nodes:
-            await nodes["n1"].machine(new).total()
-            await asyncio.sleep(1)
-            assert [await db.machine(new).total(consistency="one") for db in nodes.values()] == [70] * 3
-
-    run(main())
-
-
-@in_each_way
-def test_member_that_is_added_after_the_switch_runs_no_logged_call(tmp_path, way):
-    old, new = account(), account("self.balance = 0")
-
-    async def main():
-        async with aegis.open(tmp_path / "n1", **replicating(way, old), **LOGGED_CALLS) as db:
-            await db.machine(old).pay(10)
-        async with (
-            aegis.open(tmp_path / "n1", peers=["n1", "n2"], **replicating(way, old)) as first,
-            aegis.open(tmp_path / "n2", node_id="n2", peers=["n1", "n2"], joins=True, **replicating(way, new)) as added,
-        ):
-            await first.add_node("n2", "n2.invalid:1")
-            await first.transfer_leader("n2")
-            assert await added.machine(new).total() == 90
-
-    run(main())

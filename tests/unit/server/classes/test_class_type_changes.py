@@ -4,7 +4,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.errors import CommandFailed, InvalidCommand
-from tests.support.class_deploys import LOGGED_CALLS, release
+from tests.support.class_deploys import release
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -114,14 +114,13 @@ def test_enum_member_that_was_renamed_with_an_alias_can_be_rolled_back(tmp_path)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{}, LOGGED_CALLS], ids=["effects", "logged calls"])
-def test_attribute_that_is_set_through_vars_is_stored_or_rolled_back(tmp_path, options):
+def test_attribute_that_is_set_through_vars_is_stored_or_rolled_back(tmp_path):
     cls = version("int = 0", "vars(self).update(x=self.x + 5); assert self.x < 10")
 
-    assert deploy(tmp_path, cls, **options) == "5"
+    assert deploy(tmp_path, cls) == "5"
     with pytest.raises(CommandFailed):
-        deploy(tmp_path, cls, **options)
-    assert deploy(tmp_path, cls, "show", **options) == "5"
+        deploy(tmp_path, cls)
+    assert deploy(tmp_path, cls, "show") == "5"
 
 
 def test_cancellation_that_a_command_raises_once_fails_the_call(tmp_path):

@@ -41,7 +41,7 @@ def make_node() -> Node:
     return Node(
         NodeOptions(config=RaftConfig("n1"), cluster="tests", peer_info=PeerInfo(client_address="10.0.0.1:7480")),
         storage=MemoryStorage(Identity("tests", "n1", 1)),
-        peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
+        peers=MemoryNetwork().transport(Hello("peer", 2, 2, cluster="tests", node="n1"), []),
         client_ports=[],
         machines={DATA_GROUP: SessionMachine(KeyValueMachine())},
         random=Random(1),

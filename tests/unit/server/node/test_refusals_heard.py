@@ -27,7 +27,7 @@ async def test_only_refusals_of_the_data_directory_reach_the_engine(code: int, t
         told: list[object] = []
         node._driver.turn.from_peers = told  # type: ignore[assignment]
 
-        node.on_peer_refused(wire.Hello("peer", 1, 1, node="n2", refusal=text, refusal_code=code))
+        node.on_peer_refused(wire.Hello("peer", 2, 2, node="n2", refusal=text, refusal_code=code))
 
         assert [type(event) for event in told] == [PeerRefused] * counts
         assert node.status()["refused_by"] == {"n2": text}

@@ -401,14 +401,12 @@ def test_recovery_asks_for_a_start_that_finishes_or_undoes_an_interrupted_conver
 
 
 @quick(
-    "options0-sharding0-ChangeRefused-entry format 6 on all members: upgrade n1",
-    "options1-sharding1-ChangeRefused-n1 .* single state_machine=",
-    "options3-sharding3-InvalidArgument-replication_factor = 26: give 1 to 25",
+    "options0-sharding0-ChangeRefused-n1 .* single state_machine=",
+    "options2-sharding2-InvalidArgument-replication_factor = 26: give 1 to 25",
 )
 @pytest.mark.parametrize(
     ("options", "sharding", "error", "text"),
     [
-        ({"format_highest": 5}, ONE_SHARD, ChangeRefused, "entry format 6 on all members: upgrade n1"),
         ({"state_machine": Tally}, ONE_SHARD, ChangeRefused, "n1 .* single state_machine="),
         ({}, Sharding(shard_count=0), InvalidArgument, "shard_count = 0: give 1 to "),
         ({}, Sharding(replication_factor=26), InvalidArgument, "replication_factor = 26: give 1 to 25"),

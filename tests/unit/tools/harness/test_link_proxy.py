@@ -55,7 +55,7 @@ class Connection(asyncio.Protocol):
 
 
 def hello(source: str, target: str) -> bytes:
-    return wire.encode_hello(wire.Hello("peer", 1, 1, node=source, target=target))
+    return wire.encode_hello(wire.Hello("peer", 2, 2, node=source, target=target))
 
 
 async def until(condition: Callable[[], bool], what: str) -> None:

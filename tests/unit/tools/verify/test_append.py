@@ -1,7 +1,6 @@
 """The checker of the append workload accepts serial histories and rejects known anomalies."""
 
 import asyncio
-from functools import partial
 from random import Random
 
 import pytest
@@ -44,7 +43,7 @@ def test_transaction_with_unknown_outcome_may_commit_late_or_never(final):
     assert not find_anomalies([tx(1, [], [0], ended=2, outcome="unknown"), tx(3, [(0, 0)])], final)
 
 
-@partial(story, format_highest=3)
+@story
 async def test_concurrent_appends_are_serializable(cluster, db):
     lists, final = AppendLists(2), {}
     await asyncio.gather(*(AppendClient(lists, db, Random(seed)).run_one() for seed in range(12)))

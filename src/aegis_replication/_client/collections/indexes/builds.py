@@ -8,13 +8,10 @@ from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.collections.indexes.repairs import Repair
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
-from aegis_replication.errors import AegisError, InvalidCommand, Overloaded, Unavailable
 from aegis_replication.state_machine.commands import Condition, Delete, Operation, Put
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, FlagStatus, has_seal, state_of
 
-# The values of the build key. A release that stores its position there reads both as "at the first record".
-REGISTERED: Final = b"00 "
-_UNREGISTERED: Final = b"0 "
+REGISTERED: Final = b"00 "  # the value of the build key; any other was stored by a build that didn't register its index
 
 _PASSES_MAX: Final = 3  # bypassing writers can mark a range again while it is being repaired
 
@@ -29,7 +26,6 @@ class Build:
         self._build_value: bytes | None = None
         self._is_outrun = False  # whether writers have marked records faster than the last passes could index them
         self.repair = Repair(client, index, step_records)
-        self.obstacle: AegisError | None = None  # why the cluster can't register the index
 
     @property
     def is_built(self) -> bool:
@@ -52,9 +48,7 @@ class Build:
             self._is_outrun = False
             if not await self._begin():
                 continue
-            if self.obstacle is not None and self.is_built:
-                return
-            async for progress in self.repair.visit_all(is_registered=False) if self.obstacle else self._catch_up():
+            async for progress in self._catch_up():
                 yield progress
             if self.repair.duplicates and not self.is_built:
                 return
@@ -63,25 +57,16 @@ class Build:
                 return
 
     async def _begin(self) -> bool:
-        """Register the index unless it is, or else note the obstacle. Return False if its keys must be read again."""
+        """Register the index unless it is. Return False if its keys must be read again."""
         index, status = self._index, self._statuses[0]
-        unchanged = [_expecting(index.status_keys[0], status), _expecting(index.build_key, self._build_value)]
-        if self.obstacle is None:
-            try:
-                # Without these values, an earlier release may have dropped the entries and left the registration.
-                if (self._is_finished or self._build_value == REGISTERED) and await self._registry.read():
-                    return True
-                flags = map(FlagStatus, index.status_keys)
-                await self._registry.register([Put(index.build_key, REGISTERED), *flags], unchanged)
-                return False
-            except Overloaded:  # a withdrawn write is also Unavailable
-                raise
-            except (InvalidCommand, Unavailable) as error:
-                self.obstacle = error
-        if self.is_built:
+        # Without these values, the stored registration may belong to entries that were dropped.
+        if (self._is_finished or self._build_value == REGISTERED) and await self._registry.read():
             return True
-        self._build_value = _UNREGISTERED
-        return await self._registry.write([Put(index.build_key, _UNREGISTERED)], unchanged)
+        unchanged = [_expecting(index.status_keys[0], status), _expecting(index.build_key, self._build_value)]
+        await self._registry.register(
+            [Put(index.build_key, REGISTERED), *map(FlagStatus, index.status_keys)], unchanged
+        )
+        return False
 
     @property
     def _is_finished(self) -> bool:
@@ -116,14 +101,13 @@ class Build:
     async def _finish(self) -> bool:
         """Write the status keys, and seal the index if possible. Return False if another client has interfered."""
         index = self._index
-        if self._build_value is not None and (self.obstacle or self._build_value == REGISTERED):
+        if self._build_value == REGISTERED:
             token = self._statuses[0] if self.is_built else None  # running lookups stay valid
-            status = (token or token_bytes(TOKEN_BYTES))[:TOKEN_BYTES] + (b"" if self.obstacle else MARKED)
+            status = (token or token_bytes(TOKEN_BYTES))[:TOKEN_BYTES] + MARKED
             operations: list[Operation] = [Delete(index.build_key), *[Put(key, status) for key in index.status_keys]]
             if not await self._registry.write(operations, [Condition(index.build_key, self._build_value)]):
                 return False
-        if self.obstacle is None:
-            await self._seal()
+        await self._seal()
         await self.read_status()
         return True
 

@@ -52,7 +52,7 @@ async def await_repairs(indexes: IndexSet, timeout: float | None) -> None:
     async def repair(index: StoredIndex) -> None:
         """Wait for a repair that begins after the call."""
         await wait_for_repair(indexes, index, deadline)
-        if not index.known.unrepairable:  # before entry format 9, such marks would cost each block a repair
+        if not index.known.unrepairable:  # or such marks would cost each block a repair
             index.known.repair_at = min(index.known.repair_at, loop_time())
         repair_in_background(indexes, index)
         await wait_for_repair(indexes, index, deadline)

@@ -143,7 +143,7 @@ def _continued(old: Position, found: Selection) -> list[Position]:
     if old.history_id == (current := found.header.history_id):
         return [old]
     merged_revision = max((each.last for each in found.parts), default=0)
-    for origin, quiet_since in zip(found.origins, found.quiet_since, strict=False):  # older nodes send none
+    for origin, quiet_since in zip(found.origins, found.quiet_since, strict=False):
         is_quiet = origin.id == old.history_id and quiet_since < old.revision <= origin.last + 1
         if is_quiet and found.parts and (tokens := intersection(origin.tokens, (old.start, old.end))):
             skipped = Position(*tokens, current, merged_revision + 1, 0, old.listing)

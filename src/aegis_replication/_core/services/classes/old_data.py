@@ -1,30 +1,14 @@
 """A replica's part in logged calls, which entry formats before FORMAT_EFFECTS (9) have in place of effects.
 
-The leader logs the calls themselves until its group has switched. Each replica then discards them from its log.
+None is written any more. Once its group has switched, each replica discards them from its log.
 """
 
 from itertools import takewhile
 
 from aegis_replication._base.ids import LogIndex
-from aegis_replication._classes.legacy.programs import complete_call
-from aegis_replication._classes.member_programs import MemberPrograms
-from aegis_replication._core.protocol.replies import Caller, Reply
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication._keys.instances.state import Instances
 from aegis_replication.log import FORMAT_EFFECTS, Kind
-from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.commands import encode_command
-
-
-def log_call(
-    leader: Replica, programs: MemberPrograms, call: SessionCommand[InstanceCommand], caller: Caller
-) -> list[Reply]:
-    """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
-    session, sequence, floor, message = call
-    command, replies = complete_call(programs, message, leader.node), list[Reply]()
-    leader.admit(encode_command(session, sequence, floor, command), caller, replies)
-    return replies
 
 
 def find_last_call(replica: Replica) -> LogIndex:
@@ -41,6 +25,6 @@ def discard_calls(replica: Replica, instances: Instances, last: LogIndex) -> boo
     snapshots = replica.snapshots
     if replica.commands.applied < last or snapshots.is_saving:
         return False
-    if instances.legacy.has_run or snapshots.newest is not None:
+    if instances.old_data.has_run or snapshots.newest is not None:
         snapshots.discard_for_good(last)
     return True

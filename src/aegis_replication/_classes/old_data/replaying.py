@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterator
 from decimal import DefaultContext, setcontext
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from typing import Any, Final, Protocol
 
 from aegis_replication._base.determinism import run_replicated
@@ -12,15 +12,13 @@ from aegis_replication._classes.api import (
     Method,
     ReplicationState,
     StateMachine,
-    method_name_in,
-    names_arguments,
     resolve_type_hints,
 )
 from aegis_replication._classes.attributes import Attribute, DictAttribute
 from aegis_replication._classes.failures import run_with_full_stack
 from aegis_replication._classes.journal import Journal
-from aegis_replication._classes.legacy.newer_fields import FieldsByPlace
-from aegis_replication._classes.legacy.values import (
+from aegis_replication._classes.old_data.newer_fields import FieldsByPlace
+from aegis_replication._classes.old_data.values import (
     LoggedDictAttribute,
     LoggedValueAttribute,
     SortingCodec,
@@ -29,14 +27,13 @@ from aegis_replication._classes.legacy.values import (
 )
 from aegis_replication._classes.shapes import key_and_value, shape_of, without_aliases
 from aegis_replication._keys.instances.classes import Draft, Instance
-from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, EncodedInstance
+from aegis_replication._keys.instances.encoded import EncodedInstance
 from aegis_replication._keys.instances.messages import AnyEdit
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand
-from aegis_replication.state_machine.base import Failure, finish
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
+from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import encode_query
 
 _CURE: Final = "run the version that wrote it, or a newer one"
-_NEEDS_EFFECTS: Final = "has a set that needs entry format 9: upgrade all nodes. Nothing was done"
 
 
 class Runner(Protocol):
@@ -84,13 +81,6 @@ class ReplayingRunner:
         self._runner = runner
         self._old_attributes = {name: _make_attribute(runner, name, hints[name]) for name in runner._attributes}
         self._targets = {kind: _as_logged(each) for kind, each in runner._targets.items()}
-        types = {name: key_and_value(without_aliases(hints[name])) or [hints[name]] for name in runner._attributes}
-        self._unsortable = [name for name, each in types.items() if not all(map(is_sortable, map(shape_of, each)))]
-        self._unsortable_commands = {
-            method.name
-            for method in (each.method for each in self._targets.values() if each.method.kind == COMMAND_KIND)
-            if shape_of(method.arguments).has_unsortable_set or not is_sortable(method.result.shape)
-        }
         self._old_state = runner._replication_state(self._old_attributes)
 
     def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
@@ -107,30 +97,6 @@ class ReplayingRunner:
             if isinstance(attribute, DictAttribute):
                 encoded.items_of(name)  # those releases read no slices of a dict
         return draft
-
-    @cached_property
-    def _initial_value_error(self) -> str:
-        """Why logged calls can't store the class's initial values, which would stop each replica; "" if they can."""
-        try:
-            finish(self.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
-        except TypeError as error:
-            return f"{error}, which needs entry format 9: upgrade all nodes. Nothing was done"
-        return ""
-
-    def by_position(self, call: bytes) -> bytes:
-        """Return a call of a command as the log holds it. Raises InvalidCommand."""
-        if self._unsortable:
-            raise InvalidCommand(f"{self._runner.kind}.{self._unsortable[0]} {_NEEDS_EFFECTS}")
-        if (name := method_name_in(call)) in self._unsortable_commands:
-            raise InvalidCommand(f"{self._runner.kind}.{name} {_NEEDS_EFFECTS}")
-        if self._initial_value_error:
-            raise InvalidCommand(f"an initial value of {self._runner.kind}: {self._initial_value_error}")
-        if not names_arguments(call):
-            return call
-        decoded = self._runner.decode_command(call)
-        method: Method = self._runner._targets[type(decoded)].method
-        method.require_stable(positional := method.by_position(decoded, call))
-        return positional
 
     def replay(self, draft: Draft, call: Any, *, has_full_stack: bool = False) -> tuple[Any, list[AnyEdit]]:
         """Do as `ClassRunner.run_command` for a logged call, encoded or not. Raises IncompatibleVersion.

@@ -18,7 +18,7 @@ _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was l
 
 
 class Replayer(Protocol):
-    """Runs the logged calls of one class. `_classes.legacy` implements it."""
+    """Runs the logged calls of one class. `_classes.old_data` implements it."""
 
     def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
         """Do as `InstanceClass.make_draft` for `replay`."""

@@ -12,8 +12,8 @@ import msgspec
 from aegis_replication._classes.attributes import DictAttribute, ValueAttribute
 from aegis_replication._classes.containers import SCALAR_TYPES, field_names, set_field
 from aegis_replication._classes.journal import TrackedDict, TrackedDictOfObjects
-from aegis_replication._classes.legacy.newer_fields import FieldsByPlace
-from aegis_replication._classes.legacy.ordered_sets import OrderedKeys
+from aegis_replication._classes.old_data.newer_fields import FieldsByPlace
+from aegis_replication._classes.old_data.ordered_sets import OrderedKeys
 from aegis_replication._classes.ordered_sets import as_ordered_set
 from aegis_replication._classes.shapes import Codec, Shape, StateCodec
 from aegis_replication._keys.instances.encoded import EncodedInstance, as_bytes

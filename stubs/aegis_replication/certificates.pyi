@@ -1,1 +1,0 @@
-from aegis_replication.transport.certificates import *

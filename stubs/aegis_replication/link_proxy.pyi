@@ -1,1 +1,0 @@
-from aegis_replication._tools.harness.link_proxy import *

@@ -1,1 +1,0 @@
-from aegis_replication._keys.store.memory import *
