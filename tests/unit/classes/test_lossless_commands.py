@@ -112,6 +112,14 @@ def test_change_of_a_derived_attribute_is_refused_beside_a_new_object():
     assert "`total` would be lost" in Box(list[Cart], [Cart([1])]).change(change).detail[1]
 
 
+def test_change_of_a_derived_attribute_is_refused_beside_an_outdated_one():
+    def change(box):
+        box.held[0].total = 0
+        box.held[1].prices.append(5)
+
+    assert "`total` would be lost" in Box(list[Cart], [Cart([1]), Cart([2])]).change(change).detail[1]
+
+
 def test_new_object_with_an_outdated_attribute_may_equal_a_stored_one():
     def change(box):
         box.held.append(cart := Cart([]))
