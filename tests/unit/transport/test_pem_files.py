@@ -21,7 +21,9 @@ def bundle(tmp_path):
     return join
 
 
-@pytest.mark.parametrize("template", ["{}\n{}\n", "\ufeff{}\r\n\ufeff{}", "# first\n{}\n\n# second\n{}\n"])
+@pytest.mark.parametrize(
+    "template", ["{}\n{}\n", "\ufeff{}\r\n\ufeff{}", "#-----BEGIN CERTIFICATE-----\n{}\n\n# second\n{}\n"]
+)
 def test_accepted_bundle_gives_openssl_all_its_certificates(bundle, template):
     read_pem(path := bundle(template), "ca")
 
