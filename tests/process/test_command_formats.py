@@ -51,28 +51,39 @@ async def test_backup_keeps_an_old_entry_format(old, tmp_path):
     assert max(formats_in(old)) == max(before) < FORMAT_PREVIOUS
 
 
-async def test_reading_command_hides_an_ended_key_and_keeps_an_old_entry_format(tmp_path, monkeypatch, capfd):
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_reading_command_hides_an_ended_key_and_keeps_an_old_entry_format(
+    is_restored, tmp_path, monkeypatch, capfd
+):
+    directory = tmp_path / "data"
     with monkeypatch.context() as as_old_release:
         as_old_release.setattr(Raft, "format_limit", FORMAT_UPDATES)
         as_old_release.setattr(
             membership, "raise_format", lambda now, infos, _: raise_format(now, infos, FORMAT_UPDATES)
         )
-        async with aegis.open(tmp_path, timeout=60) as db:
+        async with aegis.open(directory, timeout=60) as db:
             await db.put("kept", "value")
             as_old_release.setattr(Ticker, "advance", lambda ticker: None)
             await db.put("ended", "value", ttl=0.001)
+            await db.backup(tmp_path / "backup")
+    if is_restored:
+        await aegis.restore(tmp_path / "backup", directory := tmp_path / "restored", cluster="new")
 
-    assert await run_command(tmp_path, "export") == 0
+    assert await run_command(directory, "export") == 0
 
     assert [json.loads(line)["key"] for line in capfd.readouterr().out.splitlines()] == ["kept"]
-    assert max(formats_in(tmp_path)) == FORMAT_UPDATES
+    assert max(formats_in(directory)) == FORMAT_UPDATES
 
 
-async def test_writing_command_refuses_to_lock_out_an_application_with_an_old_format_highest(old, capfd):
+@pytest.mark.parametrize("has_reader", [False, True])
+async def test_writing_command_refuses_to_lock_out_an_application_with_an_old_format_highest(has_reader, old, capfd):
     (files := SharedFiles(str(old))).make_folder()
     write_notes(files, Notes(format_highest=FORMAT_UPDATES))
 
-    assert await run_command(old, "kv", "put", "key", "value") != 0
+    async with Target(directory=str(old), timeout=60).connect() as reader:
+        if has_reader:
+            await reader.count()
+        assert await run_command(old, "kv", "put", "key", "value") != 0
 
     assert "first start it once with this release" in capfd.readouterr().err
     assert max(formats_in(old)) < FORMAT_PREVIOUS
