@@ -47,7 +47,9 @@ def count(url):
 async def main():
     peers, clients = dict(zip("abc", sys.argv[1:4])), dict(zip("abc", sys.argv[4:]))
     nodes = [
-        aegis.open(node_id=name, peers=peers, listen=clients[name], tls=aegis.Tls(f"certs/{name}.crt"), timeout=60)
+        aegis.open(
+            "memory", node_id=name, peers=peers, listen=clients[name], tls=aegis.Tls(f"certs/{name}.crt"), timeout=60
+        )
         for name in peers
     ]
     await asyncio.gather(*(node.start() for node in nodes))
