@@ -28,6 +28,7 @@ class Removal(NamedTuple):
     number: int
     undone: set[Update]
     repeated: set[Update]  # that were undone already. If that earlier removal is lost, they may or may not return
+    follows: Versions  # what its node had seen
 
 
 def _has(seen: Versions, change: Update | Removal) -> bool:
@@ -81,7 +82,7 @@ class Model:
         elif call.args:
             observed = {each for each in observed if each.slot == call.args[0]}
         earlier = {each for removal in self._removals[name] if _has(store.seen, removal) for each in removal.undone}
-        self._removals[name].append(Removal(*change, observed - earlier, observed & earlier))
+        self._removals[name].append(Removal(*change, observed - earlier, observed & earlier, dict(store.seen)))
 
     def mismatch(self, store: ObjectStore, name: str, kind: str) -> str:
         """Return how a node's object differs from the changes that the node has seen; "" if it doesn't."""
@@ -89,8 +90,9 @@ class Model:
         undone = set().union(*(each.undone for each in removals))
         repeated = set().union(*(each.repeated for each in removals))
         arrived = [each for each in self._updates[name] if _has(store.seen, each)]
-        # An update of a counter carries the resets that its node has seen, and so can overtake them.
-        carried = union(self._follows[each] for each in arrived if kind in ("ResettableCounter", "Bag", "ORMap"))
+        # Any change of a counter's object carries the resets that its node has seen, and so can overtake them.
+        follows = [*(self._follows[each] for each in arrived), *(each.follows for each in removals)]
+        carried = union(follows if kind in ("ResettableCounter", "Bag", "ORMap") else ())
         optional = repeated.union(*(each.undone for each in self._removals[name] if _has(carried, each)))
         least, most = Counter[Any](), Counter[Any]()
         for each in {*arrived} - undone:

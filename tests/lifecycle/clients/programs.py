@@ -53,8 +53,12 @@ class Instance:
         """Log and suppress the errors of an outage, and `errors`."""
         try:
             yield
-        except (*OUTAGE, *errors) as error:
-            if isinstance(error, Refused) and not isinstance(error, errors):  # that of a lease is Unavailable too
+        except (*OUTAGE, Refused, *errors) as error:
+            # Only its directory has the name of a restored cluster, so a node without its volume has another one.
+            is_emptied = "not to 'restored-" in str(error) and any(
+                node.may_refuse_to_start for node in self._op.members
+            )
+            if isinstance(error, Refused) and not (isinstance(error, errors) or is_emptied):
                 raise
             self.last_error = f"{type(error).__name__}: {error}"
             self._op.record.log(f"{self.name}: {self.last_error}")
