@@ -73,6 +73,7 @@ class Life(NamedTuple):
     make: Callable[[str | None], Any]
     change: Callable[[Any, int, int], Delta]
     change_later: Callable[[Any, int, int], Delta] | None = None  # after a cut, if that must differ
+    has_markers: bool = False  # whether removing a key uses a dot, unless its sequence has been collected
 
 
 def change_growing(counter: Any, a: int, b: int) -> Delta:
@@ -202,6 +203,7 @@ LIVES: dict[str, Life] = {
         ORMap,
         nested(2, (Text, change_text), (LWWMap, change_map)),
         nested(2, (Text, change_text), (LWWMap, change_map_later)),
+        has_markers=True,
     ),
     "ORMap of registers and flags": Life(
         ORMap, nested(2, (LWWRegister, change_last_write), (EWFlag, change_flag), (Bag, change_bag))
@@ -209,7 +211,7 @@ LIVES: dict[str, Life] = {
     "ORMap of what only grows": Life(
         ORMap, nested(2, (GSet, change_growing_set), (MaxRegister, change_number), (MinRegister, change_number))
     ),
-    "ORMap of lists and flags": Life(ORMap, nested(2, (List, change_list), (DWFlag, change_flag))),
+    "ORMap of lists and flags": Life(ORMap, nested(2, (List, change_list), (DWFlag, change_flag)), has_markers=True),
     "ORMap of sets where removes win": Life(ORMap, nested(2, (RWSet, change_set))),
     "ORMap in ORMaps": Life(ORMap, change_deep),
 }

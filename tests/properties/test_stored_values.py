@@ -2,9 +2,6 @@
 
 The documented exceptions for collections, which `DOCUMENTED_CHANGES` shows:
 
-- An object of a subclass without further fields comes back as the declared class.
-- A tuple in a Sequence field comes back as a list.
-- A pydantic default of another type comes back as the declared type.
 - A time zone comes back as its offset.
 - What isn't a field isn't stored: private attributes and cached properties.
 - A field that is marked `Lossy` may change.
@@ -13,7 +10,6 @@ For replicated classes:
 
 - A list, tuple or set becomes the annotated kind of collection.
 - An aware datetime becomes the same instant in UTC.
-- `__post_init__` runs again. In a logged call, it must change nothing the second time.
 """
 
 import math
@@ -21,7 +17,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, time, timedelta, timezone
 from functools import cached_property
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 import attrs
 import msgspec
@@ -42,22 +38,13 @@ from tests.support.variants import long, quick
 
 VALUES_PER_TYPE = 4
 
-T = TypeVar("T")
-
 
 def seed_ranges(count: int) -> list[Any]:
     """Return `count` seeds for the fast tests, and eight times as many for the long ones."""
     return [range(count), *long(range(count, 9 * count))]
 
 
-def in_json(leaf: Any) -> Any:
-    """Return a value without what JSON is documented to lose."""
-    if isinstance(leaf, float) and not math.isfinite(leaf):
-        return None
-    return in_class(leaf)
-
-
-def in_class(leaf: Any) -> Any:
+def comparable(leaf: Any) -> Any:
     """Return a value in a form that `==` can compare: it fails for NaN, and for local times that occur twice."""
     if isinstance(leaf, datetime) and leaf.tzinfo:
         return leaf.astimezone(UTC)
@@ -71,7 +58,7 @@ def survives_unchecked(hint: Any, value: Any) -> bool:
     """Return whether `value` would come back equal if the collection stored it without any check."""
     codec: Any = json_codec(hint)
     try:
-        return contents(codec.decode(codec.dump(value, by_alias=False)), in_json) == contents(value, in_json)
+        return contents(codec.decode(codec.dump(value, by_alias=False)), comparable) == contents(value, comparable)
     except Exception:
         return False
 
@@ -91,7 +78,7 @@ def test_collection_round_trips_value_or_rejects_write(seeds: range) -> None:
             except aegis.InvalidValue as error:
                 refusal = str(error)
             else:
-                assert contents(schema.decode(b"key", data), in_json) == contents(value, in_json), f"seed {seed}"
+                assert contents(schema.decode(b"key", data), comparable) == contents(value, comparable), f"seed {seed}"
                 outcomes["returned"] += 1
                 continue
             outcomes["changed" if "can't be stored" in refusal else "invalid"] += 1
@@ -195,7 +182,9 @@ def class_for(kind: Kind, given: list[Any]) -> Any:
 
 
 class Single:
-    """A replica of a class without instances."""
+    """A replica of a class without instances, which replays the calls of an old log."""
+
+    replays_calls = True
 
     def __init__(self, cls: Any) -> None:
         self.cls, self.node = cls, Node(cls)
@@ -213,7 +202,9 @@ class Single:
 
 
 class Instances:
-    """A replica with one instance of a class."""
+    """A replica with one instance of a class, which replays the calls of an old log."""
+
+    replays_calls = True
 
     def __init__(self, cls: Any) -> None:
         self.cls, self.lab = cls, Lab(cls)
@@ -231,6 +222,8 @@ class Instances:
 class SingleByEffects(Single):
     """A replica of a class without instances, whose log holds effects."""
 
+    replays_calls = False
+
     def __init__(self, cls: Any) -> None:
         self.cls, self.node = cls, EffectNode(cls)
 
@@ -244,6 +237,8 @@ class SingleByEffects(Single):
 class InstancesByEffects(Instances):
     """A replica with one instance of a class, whose log holds effects."""
 
+    replays_calls = False
+
     def __init__(self, cls: Any) -> None:
         self.cls, self.lab = cls, EffectLab(cls)
 
@@ -256,7 +251,7 @@ class InstancesByEffects(Instances):
 def received(method: Any, result: Any) -> Any:
     """Return the contents of a result as a client decodes it."""
     assert not isinstance(result, Failure), result
-    return contents(decode_method_result(method, msgspec.msgpack.encode(result)), in_class)
+    return contents(decode_method_result(method, msgspec.msgpack.encode(result)), comparable)
 
 
 @quick("InstancesByEffects-seeds0")
@@ -265,14 +260,15 @@ def received(method: Any, result: Any) -> Any:
 def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, seeds: range) -> None:
     outcomes = Counter[str]()
     for seed in seeds:
-        kind, given = Kinds(seed, is_open=seed % 10 == 0).draw(), []
+        # The releases that logged calls refused a `__post_init__` that changes an object at its second run.
+        kind, given = Kinds(seed, is_open=seed % 10 == 0, is_idempotent=replica_of.replays_calls).draw(), []
         try:
             replica = replica_of(cls := class_for(kind, given))
         except aegis.InvalidArgument:
             continue
         for _ in range(VALUES_PER_TYPE):
             given.append(value := kind.draw())
-            expected = contents(value, in_class)
+            expected = contents(value, comparable)
             for method, arguments in [(cls.take, [value]), (cls.make, []), (cls.give, [])]:
                 try:
                     result = replica.call(method, *arguments)
@@ -290,15 +286,6 @@ def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, see
                 assert received(cls.held, replica.query(cls.held)) == (expected, expected), f"seed {seed}"
 
     assert min(outcomes[name] for name in ("take", "make", "give")) > len(seeds), outcomes
-
-
-@dataclass
-class Salted(Generic[T]):
-    password: str
-    owner: T
-
-    def __post_init__(self) -> None:
-        self.password += "#"
 
 
 @pytest.mark.long

@@ -119,10 +119,14 @@ _OPEN_LEAVES: dict[Any, list[Any]] = {
 
 
 class Kinds:
-    """Draws types from a seed. With `is_open=False`, they use neither pydantic, `Any` nor recursion."""
+    """Draws types from a seed. With `is_open=False`, they use neither pydantic, `Any` nor recursion.
 
-    def __init__(self, seed: int, *, is_open: bool = True) -> None:
+    With `is_idempotent`, a second run of a `__post_init__` changes nothing.
+    """
+
+    def __init__(self, seed: int, *, is_open: bool = True, is_idempotent: bool = False) -> None:
         self._random, self._is_open, self._count = Random(seed), is_open, 0
+        self._is_idempotent = is_idempotent
 
     def draw(self, depth: int = 3) -> Kind:
         """Return a type that nests at most `depth` levels deep."""
@@ -207,7 +211,7 @@ class Kinds:
         return methods
 
     def _change(self) -> Callable[[str], str]:
-        return self._random.choice([str.lower, lambda text: text + "#"])
+        return self._random.choice([str.lower, str.title if self._is_idempotent else lambda text: text + "#"])
 
     def _dataclass(self, hints: dict[str, Any]) -> Any:
         more = [("note", str, SECRET), ("tags", list[int], dataclasses.field(default_factory=list))]
