@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.sqlite import RecordedSQLiteEngine
 from tests.golden.make_sqlite_engine import COUNT, Add, Alter, Digest, Samples
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -30,23 +29,6 @@ async def test_the_engine_continues_from_stored_files_with_their_digest(is_backu
         await aegis.restore(tmp_path / "data.backup", tmp_path / "restored", cluster="new")
 
     async with aegis.open(tmp_path / ("restored" if is_backup else "data"), state_machine=Samples) as db:
-        assert (await db.query(Digest())).hex() == DIGEST
-        assert await db.call(Add()) == COUNT + 1
-
-
-async def test_the_recorded_base_refuses_the_stored_directory_and_continues_from_its_backup(tmp_path):
-    class Moved(Samples, RecordedSQLiteEngine):
-        pass
-
-    with tarfile.open(Path(__file__).with_name("sqlite-engine-1.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
-    with pytest.raises(aegis.ConfigError, match="make a backup, and restore it"):
-        async with aegis.open(tmp_path / "data", state_machine=Moved):
-            pass
-
-    await aegis.restore(tmp_path / "data.backup", tmp_path / "restored", cluster="new")
-
-    async with aegis.open(tmp_path / "restored", state_machine=Moved) as db:
         assert (await db.query(Digest())).hex() == DIGEST
         assert await db.call(Add()) == COUNT + 1
 

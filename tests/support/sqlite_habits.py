@@ -186,10 +186,10 @@ REFUSED = {
         ),
         "rows of child: rebuild or drop that first",
     ),
-    "random()": Refused(does(ONE, "insert into t values (random())"), "send the value in a field"),
+    "random()": Refused(does(ONE, "insert into t values (random())"), "compute the value in Python"),
     "a random default": Refused(
         does("create table r (a, id default (hex(randomblob(8))))", "insert into r (a) values (1)"),
-        "send the value in a field",
+        "compute the value in Python",
     ),
     "'localtime'": Refused(does(ONE, "select datetime('now', 'localtime')"), "use 'now', which is in UTC"),
     "an index on today's date": Refused(

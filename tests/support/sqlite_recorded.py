@@ -1,4 +1,4 @@
-"""A RecordedSQLiteEngine with random ids, and a cluster whose nodes can run different versions of it."""
+"""An SQLiteEngine with random ids, and a cluster whose nodes can run different versions of it."""
 
 import asyncio
 import sqlite3
@@ -6,7 +6,6 @@ import uuid
 from contextlib import asynccontextmanager, closing
 
 import aegis_replication as aegis
-from aegis_replication.sqlite import RecordedSQLiteEngine
 from aegis_replication.storage_engine import Command, NotYet, Query, ShardKey, Splittable, handles
 from tests.support.sqlite_clusters import Scripted, running, statuses
 
@@ -24,7 +23,7 @@ class Balance(Query[int], frozen=True, tag=4):
     at_least: int = 0
 
 
-class Accounts(Scripted, RecordedSQLiteEngine, Splittable):
+class Accounts(Scripted, Splittable):
     """Computes each balance in Python, so that a recording of an outdated state would lose a payment."""
 
     kind = "accounts"

@@ -54,7 +54,7 @@ _block: Final = _Block()
 
 
 class SQLAlchemyEngine(RecordedSQLiteEngine):
-    """A `RecordedSQLiteEngine` whose handlers use SQLAlchemy. This base is experimental.
+    """An `SQLiteEngine` whose handlers use SQLAlchemy. This base is experimental.
 
     A handler writes `with self.session() as session:`, and returns plain values. Leave `schema` empty, and make the
     tables in a command that calls `run_alembic`. Set `session_class` to use SQLModel's sessions, or a `sessionmaker`.

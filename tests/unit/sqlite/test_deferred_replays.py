@@ -1,4 +1,4 @@
-"""A follower of a RecordedSQLiteEngine replays lazily under load, and only while nothing needs its state."""
+"""A follower of an SQLiteEngine replays lazily under load, and only while nothing needs its state."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 import pytest
 
 from aegis_replication._server.node import node
-from aegis_replication.sqlite import RecordedSQLiteEngine
 from tests.support import inline_tasks
 from tests.support.sqlite_clusters import (
     Scripted,
@@ -23,10 +22,6 @@ from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa
 ADD, COUNT = command("insert into t values (null)"), query("select count(*) from t")
 
 
-class Recorded(Scripted, RecordedSQLiteEngine):
-    pass
-
-
 @pytest.fixture(autouse=True)
 def _deferred_without_a_time_limit(_engines_in_virtual_time, monkeypatch):  # noqa: F811
     monkeypatch.setattr(node, "MachineThreads", inline_tasks.DeferringTasks)
@@ -34,9 +29,9 @@ def _deferred_without_a_time_limit(_engines_in_virtual_time, monkeypatch):  # no
 
 
 @asynccontextmanager
-async def after_writes(engine=Recorded):
+async def after_writes():
     """Yield a cluster and its followers' replicas, right after ten writes of which they know nine as committed."""
-    async with running(engine, 3) as (cluster, db):
+    async with running(Scripted, 3) as (cluster, db):
         await db.call(ADD)
         await asyncio.sleep(1)
         for _ in range(10):
@@ -48,11 +43,10 @@ def lag_of(replica):
     return replica.raft.log.committed - replica.applied
 
 
-@pytest.mark.parametrize("engine", [Scripted, Recorded])
 @in_virtual_time
-async def test_only_followers_of_a_recorded_engine_lag_during_writes(engine):
-    async with after_writes(engine) as (_, followers):
-        assert [lag_of(each) > 5 for each in followers] == [engine is Recorded] * 2
+async def test_followers_lag_during_writes():
+    async with after_writes() as (_, followers):
+        assert [lag_of(each) > 5 for each in followers] == [True] * 2
 
 
 @in_virtual_time

@@ -108,7 +108,7 @@ async def test_replicas_that_word_a_violation_differently_are_not_accused(shards
         refusing.add(engine.replica.node)
         raise sqlite3.IntegrityError(f"in the words of {engine.replica.node}")
 
-    async with running(Counted, 3, shards=shards) as (cluster, db):
+    async with running(Counted, 3, shards=shards, format_highest=15) as (cluster, db):
         with pytest.raises(aegis.CommandFailed, match="IntegrityError: in the words of n"):
             await db.call(command(violate), key="a")
 

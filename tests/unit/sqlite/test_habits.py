@@ -1,4 +1,4 @@
-"""Each habit of SQLite's users is harmless or loud with both bases, on three nodes, with and without shards."""
+"""Each habit of SQLite's users is harmless or loud in both entry formats, on three nodes, with and without shards."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -8,28 +8,23 @@ from typing import Any, NamedTuple
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.sqlite import RecordedSQLiteEngine, SQLiteEngine
 from aegis_replication.storage_engine import Query
 from tests.support.sqlite_clusters import (
     Scripted,
     _engines_in_virtual_time,  # noqa: F401
     alarm,
     command,
-    compare_often,
     in_virtual_time,
     query,
     running,
     tables_in,
-    until,
 )
 from tests.support.sqlite_habits import DIVERGING, HARMLESS, REFUSED, SCHEMA
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
-with_each_base = pytest.mark.parametrize(
-    ("base", "shards"),
-    [(SQLiteEngine, None), (SQLiteEngine, 2), (RecordedSQLiteEngine, 2)],
-    ids=["plain", "shards", "recorded"],
+with_each_format = pytest.mark.parametrize(
+    ("entry_format", "shards"), [(15, None), (16, None), (16, 2)], ids=["commands", "plain", "shards"]
 )
 
 KEY = "key"
@@ -44,11 +39,11 @@ class Outcome(NamedTuple):
 
 
 @asynccontextmanager
-async def careless(base, shards):
+async def careless(entry_format, shards):
     """Yield a cluster, its client, and a function that returns the tables of each replica that holds KEY."""
     files = {}
 
-    class Careless(Scripted, base):
+    class Careless(Scripted):
         schema = SCHEMA
 
         def open(self, directory):
@@ -60,16 +55,16 @@ async def careless(base, shards):
         await asyncio.sleep(APPLY_SECONDS)
         return [tables_in(path) for path in files.values()]
 
-    async with running(Careless, 3, shards=shards) as (cluster, db):
+    async with running(Careless, 3, shards=shards, format_highest=entry_format) as (cluster, db):
         yield cluster, db, read_replicas
 
 
 @cache
 @in_virtual_time
-async def outcomes(base, shards):
+async def outcomes(entry_format, shards):
     """Return the outcome of each habit. They share a cluster, because starting one costs more than several habits."""
     found = {}
-    async with careless(base, shards) as (cluster, db, read_replicas):
+    async with careless(entry_format, shards) as (cluster, db, read_replicas):
         after = await read_replicas()
         for name, (request, *_) in (HARMLESS | REFUSED).items():
             await db.call(command("delete from t"), key=KEY)
@@ -85,47 +80,34 @@ async def outcomes(base, shards):
     return found
 
 
-@with_each_base
+@with_each_format
 @pytest.mark.parametrize("name", HARMLESS)
-def test_harmless_habit_leaves_what_its_author_meant_on_all_replicas(name, base, shards):
-    error, _, after, queried = outcomes(base, shards)[name]
+def test_harmless_habit_leaves_what_its_author_meant_on_all_replicas(name, entry_format, shards):
+    error, _, after, queried = outcomes(entry_format, shards)[name]
 
     assert error is None
     assert after == [after[0]] * 3
     assert queried == [value for (value,) in after[0]["t"]] == [*HARMLESS[name].values]
 
 
-@with_each_base
+@with_each_format
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused_habit_changes_no_replica(name, base, shards):
-    error, before, after, queried = outcomes(base, shards)[name]
+def test_refused_habit_changes_no_replica(name, entry_format, shards):
+    error, before, after, queried = outcomes(entry_format, shards)[name]
 
     assert type(error) is REFUSED[name].error
     assert (after, queried) == ([before] * 3, [])
 
 
-@with_each_base
+@with_each_format
 @pytest.mark.parametrize("name", REFUSED)
-def test_refused_habit_is_told_what_to_write_instead(name, base, shards):
-    assert REFUSED[name].advice in str(outcomes(base, shards)[name].error)
-
-
-@pytest.mark.parametrize("shards", [None, 2], ids=["plain", "shards"])
-@pytest.mark.parametrize("name", DIVERGING)
-@in_virtual_time
-async def test_value_that_differs_between_replicas_is_reported(name, shards, monkeypatch):
-    compare_often(monkeypatch)
-    async with careless(SQLiteEngine, shards) as (cluster, db, _):
-        await db.call(DIVERGING[name], key=KEY)
-
-        await until(lambda: alarm(cluster))
-
-        assert "the states of n1, n2, n3 differ" in alarm(cluster)
+def test_refused_habit_is_told_what_to_write_instead(name, entry_format, shards):
+    assert REFUSED[name].advice in str(outcomes(entry_format, shards)[name].error)
 
 
 @in_virtual_time
-async def test_random_values_and_clocks_are_equal_on_all_replicas_of_a_recorded_engine():
-    async with careless(RecordedSQLiteEngine, None) as (_, db, read_replicas):
+async def test_random_values_and_clocks_are_equal_on_all_replicas():
+    async with careless(16, None) as (_, db, read_replicas):
         for request in DIVERGING.values():
             await db.call(request)
 

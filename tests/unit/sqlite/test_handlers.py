@@ -86,7 +86,7 @@ async def test_replica_stops_instead_of_skipping_a_statement_whose_local_error_i
         with suppress(Exception):
             engine.db.execute("insert into t values (allocate())")
 
-    async with running(Exhausted, 3) as (cluster, db):
+    async with running(Exhausted, 3, format_highest=15) as (cluster, db):
         await db.transfer_leader("n1")
 
         await db.call(command(swallow))
@@ -241,7 +241,7 @@ async def test_follower_that_catches_up_after_a_change_of_the_tables_keeps_its_c
                 engine.db.execute("insert into t values (?)", row)
         finished.add(engine.replica.node)
 
-    async with running(size=3, shards=shards, directory=tmp_path) as (cluster, db):
+    async with running(size=3, shards=shards, directory=tmp_path, format_highest=15) as (cluster, db):
         await cluster.stop("n3")
         for work in "insert into t values (1), (2), (3)", "create table other (v)", insert_again:
             await db.call(command(work), key="a")

@@ -1,4 +1,4 @@
-"""A RecordedSQLiteEngine with `check_machine`, and with the engines' real threads."""
+"""An SQLiteEngine with `check_machine`, and with the engines' real threads."""
 
 import time
 import uuid
@@ -7,7 +7,7 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._tools.engine_check import rules
-from aegis_replication.sqlite import RecordedSQLiteEngine
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, handles
 from aegis_replication.testing import check_machine
 
@@ -28,7 +28,7 @@ class Audits(Query[list[tuple[float]]], frozen=True, tag=4):
     pass
 
 
-class Logins(RecordedSQLiteEngine, Splittable):
+class Logins(SQLiteEngine, Splittable):
     kind = "logins"
     schema = "create table tokens (user, token, at); create table audits (at); create table prunings (at)"
 

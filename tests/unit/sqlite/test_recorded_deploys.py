@@ -1,24 +1,18 @@
-"""Any deploy may change the handlers of a RecordedSQLiteEngine, but not its base. A failed replay has a remedy."""
+"""Any deploy may change the handlers of an SQLiteEngine. A failed replay has a remedy."""
 
 import asyncio
 import re
 from itertools import count
-from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.node.machine_files import MachineFiles
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import ConfigError
-from aegis_replication.sqlite import RecordedSQLiteEngine
 from tests.support.sqlite_clusters import (
-    Scripted,
     _engines_in_virtual_time,  # noqa: F401
     command,
     in_virtual_time,
     query,
-    running,
     until,
 )
 from tests.support.sqlite_recorded import NAMES, Accounts, Balance, Pay, accounts, deployment
@@ -26,13 +20,6 @@ from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
 with_and_without_shards = pytest.mark.parametrize("shards", [None, 1])
-
-
-class Recorded(Scripted, RecordedSQLiteEngine):
-    pass
-
-
-with_each_change_of_base = pytest.mark.parametrize(("old", "new"), [(Scripted, Recorded), (Recorded, Scripted)])
 
 
 @pytest.mark.promise("With `RecordedSQLiteEngine`, no change of a handler")
@@ -191,56 +178,3 @@ async def test_skipped_entries_as_one_text_is_refused():
     with pytest.raises(aegis.InvalidArgument, match="skipped_entries must be a list"):
         async with deployment(accounts(skipped_entries="0-1-2"), size=1):
             pass
-
-
-# --- the other base ---
-
-
-@with_and_without_shards
-@with_each_change_of_base
-@in_virtual_time
-async def test_other_base_is_refused_at_the_start_and_takes_a_restored_backup(old, new, shards, tmp_path):
-    async with aegis.open(tmp_path / "old", state_machine=old, shards=shards) as db:
-        await db.call(command("insert into t values (1)"), key="a")
-        await db.backup(tmp_path / "backup")
-
-    with pytest.raises(ConfigError, match="make a backup, and restore it"):
-        async with aegis.open(tmp_path / "old", state_machine=new):
-            pass
-
-    await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new")
-    for directory, engine in ("old", old), ("new", new):
-        async with aegis.open(tmp_path / directory, state_machine=engine) as db:
-            assert await db.call(command("insert into t select max(v) + 1 from t returning v"), key="a") == [[2]]
-
-
-@in_virtual_time
-async def test_node_starts_after_a_crash_between_the_files_that_name_its_base(tmp_path):
-    with patch.object(MachineFiles, "_sync_names", crash_if_base_is_named), pytest.raises(SystemError):
-        async with aegis.open(tmp_path, state_machine=Accounts, shards=1):
-            pass
-
-    async with aegis.open(tmp_path, state_machine=Accounts, shards=1) as db:
-        assert (await db.call(Pay("a")))[0] == 1
-
-
-def crash_if_base_is_named(files):
-    if (files._root / "recorded").exists():
-        raise SystemError
-
-
-@with_each_change_of_base
-@in_virtual_time
-async def test_member_with_the_other_base_neither_leads_nor_applies_anything(old, new):
-    ran, engines = [], aegis.PerReplica(lambda replica: (new if replica.node == "n3" else old)())
-    async with running(engines, 3) as (cluster, db):
-        await db.call(
-            command(lambda e: ran.append(e.replica.node) or e.db.execute("insert into t values (1)").rowcount)
-        )
-        await until(lambda: cluster.nodes["n3"].status_report().replicas[1].repair)
-
-        with pytest.raises(aegis.AegisError):
-            await db.transfer_leader("n3", timeout=5)
-
-        assert await db.query(query("select v from t")) == [[1]]
-        assert "n3" not in ran
