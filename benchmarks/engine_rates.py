@@ -1,4 +1,4 @@
-"""How fast are the databases of examples/sql_engine.py and duckdb_engine.py, and what do their threads cost?
+"""How fast are the databases of examples/sql_engine.py and duckdb_engine.py?
 
 Each sample has new nodes with the default settings. The contenders take turns, and the table has their medians. It
 includes dqlite if `dqlite-benchmark` is on PATH (Debian: go-dqlite), and DuckDB after `make demo-duckdb`.
@@ -21,7 +21,7 @@ from statistics import median
 from typing import Any
 
 from helpers import sql_loads
-from helpers.sql_loads import ENGINE, KEY_BYTES, ON_THE_LOOP, VALUE_BYTES, WITHOUT_READERS, Execute
+from helpers.sql_loads import ENGINE, KEY_BYTES, VALUE_BYTES, WITHOUT_READERS, Execute
 
 from aegis_replication import Client, connect
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
@@ -58,7 +58,10 @@ def main() -> None:
                 samples[name][load].append(rate)
                 print(f"{name}: {load}: {rate:,.1f}", file=sys.stderr)
     ours = samples.pop("engine")
+    compared = {load for loads in samples.values() for load in loads}
     print("| Load | Beside | Engine, per second | The other | Ratio |\n| --- | --- | ---: | ---: | ---: |")
+    for load in (load for load in ours if load not in compared):
+        print(f"| {load} | | {median(ours[load]):,.1f} | | |")
     for name, loads in samples.items():
         for load, rates in loads.items():
             our_rate, rate = median(ours[load]), median(rates)
@@ -70,8 +73,6 @@ def _contenders(parts: list[str], seconds: int) -> list[tuple[str, Callable[[Pat
     found: list[tuple[str, Callable[[Path], Rates]]] = []
     if {"quick", "dqlite"} & {*parts}:
         found.append(("engine", partial(_sql_rates, ENGINE, 3, QUICK, seconds)))
-    if "quick" in parts:
-        found.append(("the event loop", partial(_sql_rates, ON_THE_LOOP, 3, QUICK, seconds)))
     if "dqlite" in parts and shutil.which("dqlite-benchmark"):
         found.append(("dqlite", lambda root: {"inserts, 1 caller": _dqlite_rate(1, root, seconds)}))
         found.append(("dqlite", lambda root: {"inserts, 64 callers": _dqlite_rate(64, root, seconds)}))

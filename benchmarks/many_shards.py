@@ -1,7 +1,7 @@
-"""Measure what shards and an engine's threads cost, on three local nodes with the default settings. Needs Linux.
+"""Measure what shards cost, on three local nodes with the default settings. Needs Linux.
 
 keys    16 hash shards beside one group: reads, writes and idle CPU time
-engine  examples/sql_engine.py beside the same database on the event loop
+engine  examples/sql_engine.py in one group: lookups and inserts
 idle    the idle CPU time of 16, 64 and 256 shards, with keys and with that engine
 
 Each round has new clusters, except in `idle`, where a start takes too long. Single groups run side by side, and take
@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from engine_rates import QUICK, TIMEOUT_SECONDS, WARM_UP_SECONDS, call_rate, sql_rate
 from helpers.report import parse_checkout
-from helpers.sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, ON_THE_LOOP, VALUE_BYTES, Execute
+from helpers.sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, VALUE_BYTES, Execute
 from helpers.usage import cpu_seconds
 
 from aegis_replication import Client, connect
@@ -42,8 +42,8 @@ IDLE_SECONDS = 1.0
 KEYS = [b"key-%08d" % number for number in range(2000)]
 VALUE = bytes(VALUE_BYTES)
 KEY_LOADS = {"reads, 1 caller": 1, "reads, 64 callers": 64, "writes, 1 caller": 1, "writes, 64 callers": 64}
-LOADS = {"keys": [*KEY_LOADS], "engine": [*QUICK], "event loop": ["lookups, 64 callers"]}
-OPTIONS = {"keys": [], "engine": ["--state-machine", ENGINE], "event loop": ["--state-machine", ON_THE_LOOP]}
+LOADS = {"keys": [*KEY_LOADS], "engine": [*QUICK]}
+OPTIONS = {"keys": [], "engine": ["--state-machine", ENGINE]}
 _RANDOM = Random(1)
 
 
@@ -88,9 +88,7 @@ def main() -> None:
         rounds = measure_busy([sharded[:1], groups, sharded[1:]], asked.rounds, asked.seconds)
         print_table(rounds, {"To one group": dict(zip(sharded, groups, strict=True))})
     if "engine" in asked.parts:
-        engines, loops = setups("engine"), setups("event loop")
-        rounds = measure_busy([engines + loops], asked.rounds, asked.seconds)
-        print_table(rounds, {"To the event loop": dict(zip(engines, loops, strict=True))})
+        print_table(measure_busy([setups("engine")], asked.rounds, asked.seconds), {})
     if "idle" in asked.parts:
         idle = [
             each for machine in ("keys", "engine") for count in asked.idle_shards for each in setups(machine, count)

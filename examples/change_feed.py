@@ -7,10 +7,8 @@ docs/builders/change-feeds.md explains it.
 
 import asyncio
 import os
-import sqlite3
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +16,8 @@ import msgspec
 
 import aegis_replication as aegis
 from aegis_replication.shard import Shard
-from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, StorageEngine, handles
+from aegis_replication.sqlite import SQLiteEngine
+from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, handles
 
 PAGE_ROWS = 500
 
@@ -50,35 +49,16 @@ class ChangesAfter(Query[tuple[list[Change], Cursor]], frozen=True, tag=5):
     cursor: Cursor | None  # None: from the oldest change that is kept
 
 
-class FeedLinks(StorageEngine, Splittable):
+class FeedLinks(SQLiteEngine, Splittable):
     """Keeps links and their changes for a day. The table `cursors` belongs to no key, so both halves keep it."""
 
-    kind = "feed-links"
+    kind = "links-with-feed"
+    schema = """
+        create table links (number integer primary key, name text unique, url text);
+        create table changes (number integer primary key, name text, url text);
+        create table cursors (number integer primary key, time real);
+    """
     periodic_commands = {Expire(age=86_400): 60}  # noqa: RUF012
-
-    def open(self, directory: Path) -> None:
-        self.db = sqlite3.connect(directory / "links.db", isolation_level=None)
-        self.db.executescript("""
-            pragma auto_vacuum = full;
-            pragma journal_mode = wal;
-            pragma synchronous = normal;
-            create table if not exists links (number integer primary key, name text unique, url text);
-            create table if not exists changes (number integer primary key, name text, url text);
-            create table if not exists cursors (number integer primary key, time real);
-        """)
-
-    def checkpoint(self, directory: Path) -> None:
-        with closing(sqlite3.connect(directory / "links.db")) as copy:
-            self.db.backup(copy)
-
-    def close(self) -> None:
-        self.db.close()
-
-    def begin(self) -> None:
-        self.db.execute("begin")
-
-    def commit(self) -> None:
-        self.db.execute("commit")
 
     @handles(Resolve)
     def resolve(self, query: Resolve) -> str | None:
@@ -116,13 +96,15 @@ class FeedLinks(StorageEngine, Splittable):
 
     @handles(Expire)
     def expire(self, command: Expire) -> None:
-        limit = self.now.timestamp() - command.age
-        last = self.db.execute("select max(number) from cursors where time <= ?", [limit]).fetchone()
-        for (name,) in self.db.execute("select name from links where number <= ? order by number", last).fetchall():
-            if self.replica.owns(name):
-                self.forget(Forget(name))
+        now = self.now.timestamp()
+        [(last,)] = self.db.execute("select max(number) from cursors where time <= ?", [now - command.age])
+        [(newest,)] = self.db.execute("select max(number) from cursors")
+        deletions = "select ? + row_number() over (order by number), name, null from links where number <= ?"
+        self.db.execute(f"insert into changes {deletions}", [newest, last])
+        self.db.execute("insert into cursors select number, ? from changes where number > ?", [now, newest])
+        self.db.execute("delete from links where number <= ?", [last])
         for table in "changes", "cursors":  # the last one stays, for the next number and an idle consumer's cursor
-            self.db.execute(f"delete from {table} where number < ?", last)
+            self.db.execute(f"delete from {table} where number < ?", [last])
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         unit = self.db.execute("pragma page_count").fetchone()  # a row's chance is its size divided by this

@@ -11,13 +11,10 @@ aegis node start --shards auto --state-machine examples/sharded_sql_engine.py:Gr
 """
 
 import asyncio
-import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-from sql_engine import Execute, Select, SqlEngine, Transaction
-from sql_sandbox import FIRST_WORD, SCHEMA_VERBS, Result, Rows, quoted
+from sql_engine import Execute, Result, Rows, Select, SqlEngine, Transaction, verb_of
 
 import aegis_replication as aegis
 from aegis_replication.shard import Shard
@@ -62,20 +59,17 @@ class TenantRead(Query[Rows], frozen=True, tag=5):
 class TenantsEngine(SqlEngine):
     """The database of one shard. A request without a tenant concerns the whole shard."""
 
-    kind = "sqlite-tenants"
+    kind = "sql-tenants"
 
     @handles(TenantWrite)
     def write(self, command: TenantWrite) -> list[Result]:
         self.require_own(command.tenant)
-        return self.transaction(Transaction(command.statements))
+        return [*map(self.run, command.statements)]
 
     @handles(TenantRead)
     def read(self, query: TenantRead) -> Rows:
         self.require_own(query.tenant)
-        return self.select(query.select)
-
-    def trial(self) -> AbstractContextManager[None]:
-        return self.db.trial()
+        return self.run(query.select).rows
 
     def require_own(self, tenant: str) -> None:
         if not self.replica.owns(tenant):
@@ -85,20 +79,13 @@ class TenantsEngine(SqlEngine):
 class GrowingEngine(TenantsEngine, Splittable):
     """A database whose shards split. Tables of tenants have no triggers or foreign keys, and no table is virtual."""
 
-    kind = "sqlite-growing"  # it refuses more than TenantsEngine, so it must not replay that one's log
+    kind = "sql-growing"  # so that it never opens the unchecked schema of a TenantsEngine
 
-    def execute(self, command: Execute) -> Result:
-        return self.transaction(Transaction([command]))[0]
-
-    def transaction(self, command: Transaction) -> list[Result]:
-        words = (FIRST_WORD.match(each.sql) for each in command.statements)
-        if not any(word and word[1].lower() in SCHEMA_VERBS for word in words):
-            return super().transaction(command)
-        with self.db.savepoint():
-            results = super().transaction(command)
-            if obstacles := self.db.execute(OBSTACLES).fetchall():
-                raise aegis.CommandFailed("Refused", f"a split couldn't divide this schema: {min(obstacles)[0]}")
-        return results
+    def run(self, statement: Execute | Select) -> Result:
+        result = super().run(statement)
+        if verb_of(statement.sql) in ("create", "alter") and (obstacles := self.db.execute(OBSTACLES).fetchall()):
+            raise aegis.CommandFailed("Refused", f"a split couldn't divide this schema: {min(obstacles)[0]}")
+        return result
 
     def prune(self, after: Any) -> tuple[str, bytes] | None:
         first_table, first_tenant = after or ("", b"")
@@ -118,27 +105,22 @@ class GrowingEngine(TenantsEngine, Splittable):
         tenants: list[bytes] = [tenant for (tenant,) in self.db.execute(page, [first, TENANTS_PER_PRUNE + 1])]
         others = [tenant for tenant in tenants[:TENANTS_PER_PRUNE] if not self.replica.owns(tenant)]
         marks = ", ".join(["cast(? as text)"] * len(others))
-        self.db.write(f"delete from {quoted(table)} where tenant collate binary in ({marks})", others)
-        self._has_deleted = True
+        self.db.execute(f"delete from {quoted(table)} where tenant collate binary in ({marks})", others)
         return tenants[-1] if len(tenants) > TENANTS_PER_PRUNE else None
 
-    def sizes(self) -> Rows:
-        reader = self.idle.get()
-        try:
-            return [*measure_tenants(reader)]
-        finally:
-            self.idle.put(reader)
+    def sizes(self) -> Iterator[tuple[bytes, int]]:
+        for table, _ in self.db.execute(TENANT_TABLES).fetchall():
+            columns = self.db.execute("select name from pragma_table_info(?)", [table]).fetchall()
+            size = " + ".join(f"total(length(cast({quoted(name)} as blob)))" for (name,) in columns)
+            yield from self.db.execute(f"""
+                select cast(tenant as blob), cast({size} as int) from {quoted(table)}
+                where typeof(tenant) = 'text' group by tenant collate binary
+            """)
 
 
-def measure_tenants(db: sqlite3.Connection) -> Iterator[tuple[bytes, int]]:
-    """Yield the bytes of each tenant in each table."""
-    for table, _ in db.execute(TENANT_TABLES).fetchall():
-        columns = db.execute("select name from pragma_table_info(?)", [table]).fetchall()
-        size = " + ".join(f"total(length(cast({quoted(name)} as blob)))" for (name,) in columns)
-        yield from db.execute(f"""
-            select cast(tenant as blob), cast({size} as int) from {quoted(table)}
-            where typeof(tenant) = 'text' group by tenant collate binary
-        """)
+def quoted(name: str) -> str:
+    """Return a name as SQL."""
+    return '"' + name.replace('"', '""') + '"'
 
 
 async def atomically(db: aegis.Client, commands: Iterable[tuple[Shard | int, Command[R]]]) -> list[R]:

@@ -1,12 +1,14 @@
 """A storage engine that says which commands add data, on a small volume."""
 
 import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication.storage_engine import StorageEngine, handles
-from tests.support.sql_engines import Execute, Select, SqlEngine
+from tests.support.sql_engines import Execute, Select, SqlEngine, example
 
 pytestmark = pytest.mark.long
 
@@ -15,23 +17,24 @@ class PlainSql(StorageEngine):
     kind = "plain-sql"
 
     def open(self, directory):
-        self.sql = SqlEngine()
-        self.sql.open(directory)
-        self.begin, self.commit = self.sql.begin, self.sql.commit
+        self.db = sqlite3.connect(directory / "data.db", isolation_level=None)
+        self.db.execute("pragma auto_vacuum = full")
+        self.db.execute("pragma secure_delete = fast")  # or a deletion would need room for its rows
 
     def checkpoint(self, directory):
-        return self.sql.checkpoint(directory)
+        with closing(sqlite3.connect(directory / "data.db")) as copy:
+            self.db.backup(copy)
 
     def close(self):
-        self.sql.close()
+        self.db.close()
 
     @handles(Execute)
     def execute(self, command):
-        return self.sql.execute(command)
+        return example.Result([], self.db.execute(command.sql, command.parameters).rowcount)
 
     @handles(Select)
     def select(self, query):
-        return self.sql.select(query)
+        return self.db.execute(query.sql).fetchall()
 
 
 async def fill(db, targets, insert):

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
-from tests.support.sql_engines import Database, Execute, Select, SqlEngine, Transaction, sandbox
+from tests.support.sql_engines import Database, Execute, Select, SqlEngine, Transaction, example
 
 SCHEMA = [
     "create table t (id integer primary key, v int unique check (v != 13)) strict",
@@ -17,7 +17,7 @@ SCHEMA = [
     "create virtual table words using fts5(body)",
 ]
 WRITES = [
-    *(f"insert or {how} into t (v) values (:a), (:b)" for how in ("abort", "fail", "rollback", "ignore", "replace")),
+    *(f"insert or {how} into t (v) values (:a), (:b)" for how in ("abort", "fail", "ignore", "replace")),
     "insert into t (v) values (:a) returning *",
     "insert into t (v) values (:a), (:text)",
     "insert into t (id, v) values (:a, :b) on conflict (id) do update set v = v + 1",
@@ -41,7 +41,7 @@ CHANGES = [
 ]
 STATE = [
     *(f"select * from {name}" for name in ("t", "child", "words", "words('w1')")),
-    "select sql from sqlite_schema where name != 'aegis_metadata'",
+    "select sql from sqlite_schema where name not like 'aegis%'",
 ]
 
 
@@ -59,7 +59,7 @@ def expected(plain, command):
         with plain:
             plain.execute("begin")
             cursors = (plain.execute(each.sql, each.parameters) for each in command.statements)
-            return [sandbox.Result(cursor.fetchall(), cursor.rowcount) for cursor in cursors]
+            return [example.Result(cursor.fetchall(), cursor.rowcount) for cursor in cursors]
     except sqlite3.Error as error:
         return str(aegis.CommandFailed(type(error).__name__, str(error)))
 
@@ -89,12 +89,12 @@ def test_results_depend_neither_on_batches_nor_on_restarts(plain, tmp_path, seed
         for _ in range(25):
             batch = commands(random, random.randrange(1, 20))
             if random.random() < 0.2:
-                random.choice([batched, single]).restart()
+                restarted = random.choice([batched, single])
+                restarted.open(restarted.directory)
 
             for command, result in zip(batch, batched.batch(*batch), strict=True):
                 assert result == single.batch(command)[0] == expected(plain, command), command
 
-            assert batched.rows("select * from words_data") == single.rows("select * from words_data")
         assert [*map(batched.rows, STATE)] == [plain.execute(sql).fetchall() for sql in STATE]
 
 

@@ -1,4 +1,4 @@
-"""The modules of the SQL examples on storage engines, and an engine with the calls that a node makes."""
+"""The modules of the SQL examples on storage engines, and a replica that runs their requests without a node."""
 
 import sys
 from importlib import import_module
@@ -6,40 +6,32 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from aegis_replication import CommandFailed
+from aegis_replication import CommandFailed, ReplicaInfo
+from aegis_replication._tools.engine_check.driver import Driver
 
 with patch.object(sys, "path", [*sys.path, str(Path(__file__).parents[2] / "examples")]):
-    sandbox, example, sharded = map(import_module, ("sql_sandbox", "sql_engine", "sharded_sql_engine"))
+    example, sharded = map(import_module, ("sql_engine", "sharded_sql_engine"))
 
 Execute, Select, SqlEngine, Transaction = example.Execute, example.Select, example.SqlEngine, example.Transaction
 
 
-class Database(SqlEngine):
-    """An open engine. A text stands for a statement among commands, and for a failure among results."""
+class Database(Driver):
+    """An open replica. A text stands for a statement among commands, and for a failure among results."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, kind: Any = SqlEngine) -> None:
+        engine = kind()
+        engine.replica = ReplicaInfo(directory, "n1", strategy="range")
+        super().__init__(engine, lambda query: None)
         directory.mkdir(exist_ok=True)
         self.open(directory)
 
-    def apply(self, command: Any) -> Any:
-        command = Execute(command) if isinstance(command, str) else command
-        try:
-            return self.execute(command) if isinstance(command, Execute) else self.transaction(command)
-        except CommandFailed as error:
-            return str(error)
-
     def batch(self, *commands: Any) -> list[Any]:
-        self.begin()
-        results = [*map(self.apply, commands)]
-        self.commit()
-        return results
+        outcomes = self.begin(0, [Execute(each) if isinstance(each, str) else each for each in commands])
+        self.engine.commit()
+        return [value if verb == "returns" else str(CommandFailed(*value)) for verb, value in outcomes]
 
     def given(self, *commands: Any) -> None:
         assert [result for result in self.batch(*commands) if isinstance(result, str)] == []
 
-    def rows(self, sql: str) -> Any:
-        return self.select(Select(sql))
-
-    def restart(self) -> None:
-        self.close()
-        self.open(self.path.parent)
+    def rows(self, sql: str, *parameters: Any) -> Any:
+        return self.engine.select(Select(sql, parameters))

@@ -1,4 +1,4 @@
-"""`ask_all` of examples/duckdb_engine.py warns of the types that their text doesn't preserve."""
+"""`ask_all` of examples/duckdb_engine.py refuses the types that their text doesn't preserve."""
 
 import sys
 from contextlib import closing
@@ -7,30 +7,24 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+import aegis_replication as aegis
+
 sys.path.append(str(Path(__file__).parents[3] / "examples"))
 from duckdb_engine import DuckDb, ask_all
 
 
-@pytest.mark.parametrize(
-    ("column", "count"),
-    [("union_value(n := 1) as a", 1), ("1::variant as a", 1), ("[1::variant] as a", 1), ('1 as "VARIANT"', 0)],
-)
-async def test_only_unions_and_variants_cause_a_warning(column, count, tmp_path, recwarn):
+@pytest.fixture
+def db(tmp_path):
     with closing(DuckDb()) as engine:
         engine.open(tmp_path)
-        db = AsyncMock(**{"query_all.side_effect": lambda query: [engine.select(query)]})
-
-        await ask_all(db, f"select {column}")
-
-    assert sum("cast it" in str(each.message) for each in recwarn) == count
+        yield AsyncMock(**{"query_all.side_effect": lambda query: [engine.select(query)]})
 
 
-@pytest.mark.filterwarnings("error")
-async def test_a_warning_that_is_an_error_is_logged(tmp_path, caplog):
-    with closing(DuckDb()) as engine:
-        engine.open(tmp_path)
-        db = AsyncMock(**{"query_all.side_effect": lambda query: [engine.select(query)]})
+@pytest.mark.parametrize("value", ["union_value(n := 1)", "1::variant", "[1::variant]"])
+async def test_union_or_variant_is_refused(db, value):
+    with pytest.raises(aegis.InvalidArgument, match="cast it"):
+        await ask_all(db, f"select {value} as a")
 
-        assert await ask_all(db, "select 1::variant as a", "select count(*) from answers") == [(1,)]
 
-    assert "cast it" in caplog.text
+async def test_column_may_be_named_like_a_refused_type(db):
+    assert await ask_all(db, 'select 1 as "VARIANT"') == [(1,)]

@@ -3,7 +3,6 @@
 import os
 import sys
 from contextlib import closing, contextmanager
-from pathlib import Path
 from runpy import run_path
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -13,11 +12,9 @@ import pytest
 from aegis_replication._base.system.private_files import flush_name
 from aegis_replication.config.remembered import replace_file
 from aegis_replication.storage.files import RealFiles
-from tests.support.sql_engines import sandbox
+from tests.support.sql_example import PATH, example
 
 pytestmark = pytest.mark.posix("imitates the fcntl of macOS")
-
-EXAMPLES = Path(sandbox.__file__).parent
 
 
 @contextmanager
@@ -27,7 +24,7 @@ def full_flushes():
     fcntl = SimpleNamespace(F_FULLFSYNC=51, fcntl=lambda descriptor, _: inodes.append(os.fstat(descriptor).st_ino))
     with (
         patch("aegis_replication._base.system.posix.files.fcntl", fcntl),
-        patch.object(sandbox, "fcntl", fcntl, create=True),
+        patch.object(example, "fcntl", fcntl, create=True),
         patch.object(sys, "platform", "darwin"),
     ):
         yield inodes
@@ -48,9 +45,8 @@ def test_an_optional_file_is_flushed_fully(tmp_path):
     assert inodes == [(tmp_path / "notes").stat().st_ino]
 
 
-def test_replicated_sql_flushes_fully(tmp_path, monkeypatch):
-    monkeypatch.setattr(sys, "path", [*sys.path])  # the example appends to it
-    machine = run_path(str(EXAMPLES / "replicated_sql.py"))["SqlMachine"](tmp_path)
+def test_replicated_sql_flushes_fully(tmp_path):
+    machine = example.SqlMachine(tmp_path)
     with full_flushes() as inodes, closing(machine):
         machine.open()
         machine.sync(1, 1)
@@ -60,7 +56,7 @@ def test_replicated_sql_flushes_fully(tmp_path, monkeypatch):
 
 
 def test_sqlite_machine_asks_for_full_flushes(tmp_path):
-    with closing(run_path(str(EXAMPLES / "sqlite_machine.py"))["Accounts"](tmp_path / "accounts.db")) as machine:
+    with closing(run_path(str(PATH.with_name("sqlite_machine.py")))["Accounts"](tmp_path / "accounts.db")) as machine:
         machine.open()
 
         assert machine._db.execute("pragma fullfsync").fetchall() == [(1,)]

@@ -3,7 +3,6 @@
 import asyncio
 import re
 import sys
-from dataclasses import replace
 from importlib import import_module
 from textwrap import indent
 from unittest.mock import patch
@@ -27,17 +26,30 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 
 
 @pytest.fixture
-def replica(tmp_path):
+def history(tmp_path):
+    return History(lambda replica: feed.FeedLinks(), tmp_path, [], [], "range")
+
+
+@pytest.fixture
+def replica(history):
     """A replica with the links a, b, x and y, in which a command's position is its time in seconds."""
-    with History(lambda replica: feed.FeedLinks(), tmp_path, [], []).replica() as replica:
-        replica.run(0, [feed.Shorten(name, "url") for name in "abxy"])
+    with history.replica() as replica:
+        run(replica, 0, *(feed.Shorten(name, "url") for name in "abxy"))
         yield replica
 
 
-def prune_upper_half(engine):
-    engine.replica, after = replace(engine.replica, strategy="range", tokens=(b"", b"m")), None
-    while after := engine.prune(after):
+def run(replica, position, *commands):
+    replica.begin(position, commands)
+    replica.engine.commit()
+
+
+def prune_upper_half(replica):
+    replica.set_tokens((b"", b"m"))
+    replica.begin(4, [])
+    after = None
+    while after := replica.prune(after):
         pass
+    replica.engine.commit()
 
 
 def read(replica, cursor=None):
@@ -81,15 +93,24 @@ def test_engine_keeps_the_contract(monkeypatch):
 def test_expiry_is_delivered(replica):
     _, cursor = read(replica)
 
-    replica.run(101, [feed.Expire(100)])
+    run(replica, 101, feed.Expire(100))
 
     assert read(replica, cursor)[0] == [("a", None), ("b", None)]
+
+
+def test_expiry_of_many_links_has_a_small_recording(replica, history):
+    run(replica, 4, *(feed.Shorten(f"name {number}", "url") for number in range(100)))
+
+    run(replica, 104, feed.Expire(0))
+
+    assert len(history.recordings[-1].changes) < 1000
+    assert replica.engine.resolve(feed.Resolve("name 99")) is None
 
 
 def test_expired_cursor_is_refused(replica):
     _, cursor = read(replica)
 
-    replica.run(4, [feed.Forget("a"), feed.Expire(0)])
+    run(replica, 4, feed.Forget("a"), feed.Expire(0))
 
     with pytest.raises(aegis.CommandFailed, match="CursorLost"):
         read(replica, cursor)
@@ -105,7 +126,7 @@ def test_cursor_whose_number_was_reused_is_refused(replica):
 def test_forgetting_an_unknown_name_is_no_change(replica):
     _, cursor = read(replica)
 
-    replica.run(4, [feed.Forget("c")])
+    run(replica, 4, feed.Forget("c"))
 
     with pytest.raises(aegis.NotYet):
         read(replica, cursor)
@@ -114,8 +135,8 @@ def test_forgetting_an_unknown_name_is_no_change(replica):
 def test_pruned_half_has_the_size_of_its_own_links_and_changes(replica, monkeypatch):
     monkeypatch.setattr(feed, "PAGE_ROWS", 3)
 
-    prune_upper_half(replica.engine)
-    replica.engine.db.create_function("random", 0, int)  # so that the sample has every row
+    prune_upper_half(replica)
+    replica.engine.configure = lambda db: db.create_function("random", 0, int)  # so that the sample has every row
 
     assert [name for name, _ in replica.engine.sizes()] == [*"abab"]
 
@@ -123,19 +144,19 @@ def test_pruned_half_has_the_size_of_its_own_links_and_changes(replica, monkeypa
 def test_pruning_leaves_the_next_number_unchanged(replica):
     _, cursor = read(replica)
 
-    prune_upper_half(replica.engine)
-    replica.run(4, [feed.Forget("a")])
+    prune_upper_half(replica)
+    run(replica, 4, feed.Forget("a"))
 
     assert read(replica, cursor)[1][0] == cursor[0] + 1
 
 
 def test_second_pass_of_pruning_changes_nothing(replica):
-    prune_upper_half(replica.engine)
-    before = replica.engine.db.total_changes
+    prune_upper_half(replica)
+    before = replica.engine.digest()
 
-    prune_upper_half(replica.engine)
+    prune_upper_half(replica)
 
-    assert replica.engine.db.total_changes == before
+    assert replica.engine.digest() == before
 
 
 async def test_consumer_gets_each_change_once_across_a_split(tmp_path):

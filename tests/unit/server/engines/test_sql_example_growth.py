@@ -1,30 +1,23 @@
 """The sharded SQL example divides every schema that it accepts."""
 
+from contextlib import closing
+
 import pytest
 
-from aegis_replication._tools.engine_check.history import History
 from aegis_replication.storage_engine import Splittable
-from tests.support.sql_engines import Execute, Select, sharded
+from tests.support.sql_engines import Database, Select, sharded
 
 
 @pytest.fixture
 def replica(tmp_path):
-    with History(lambda replica: sharded.GrowingEngine(), tmp_path, [], [], "range").replica() as replica:
-        assert run(replica, "create table a (tenant text collate nocase, n)", "create table shared (n unique)") == []
+    with closing(Database(tmp_path, sharded.GrowingEngine)) as replica:
+        replica.given("create table a (tenant text collate nocase, n)", "create table shared (n unique)")
         yield replica
-
-
-def run(replica, *statements):
-    """Return the refusals."""
-    outcomes = replica.begin(0, [*map(Execute, statements)])
-    replica.engine.commit()
-    return [str(each) for each in outcomes if each.verb != "returns"]
 
 
 def test_prune_keeps_exactly_the_own_and_the_shared_rows(replica, monkeypatch):
     monkeypatch.setattr(sharded, "TENANTS_PER_PRUNE", 2)
-    assert not run(
-        replica,
+    replica.given(
         "insert into a values ('', 1), ('B', 2), ('b', 3), (7, 4), (null, 5), (cast(x'ff' as text), 6), ('c', 7)",
         'create table "b c" (Tenant text primary key, n) without rowid',
         """insert into "b c" values ('A', 8), ('a', 9)""",
@@ -34,7 +27,7 @@ def test_prune_keeps_exactly_the_own_and_the_shared_rows(replica, monkeypatch):
 
     replica.begin(0, [])
     after = None
-    while after := replica.engine.prune(after):
+    while after := replica.prune(after):
         pass
     replica.engine.commit()
 
@@ -57,11 +50,11 @@ def test_prune_keeps_exactly_the_own_and_the_shared_rows(replica, monkeypatch):
 def test_schema_that_cannot_be_divided_is_refused_without_effect(replica, statement):
     before = replica.engine.select(schema := Select("select sql from sqlite_schema"))
 
-    [refusal] = run(replica, statement)
+    [refusal] = replica.batch(statement)
 
     assert "couldn't divide" in refusal
     assert replica.engine.select(schema) == before
 
 
-def test_released_engine_never_splits_its_unchecked_schema():
+def test_tenants_engine_never_splits_its_unchecked_schema():
     assert not issubclass(sharded.TenantsEngine, Splittable)
