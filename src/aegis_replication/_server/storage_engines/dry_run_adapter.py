@@ -3,25 +3,16 @@
 import logging
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Any, Final, cast
-
-import msgspec
+from typing import Any, cast
 
 from aegis_replication._base.timed_thread import record_progress
 from aegis_replication._server.storage_engines.declarations import checked_handlers
 from aegis_replication._server.storage_engines.faults import guarded
 from aegis_replication._server.storage_engines.handlers import EPOCH, run_handler
 from aegis_replication.errors import CommandFailed
-from aegis_replication.state_machine._requests import result_decoder
-from aegis_replication.state_machine.base import Failure
 from aegis_replication.storage_engine import DryRunFirst, StorageEngine
 
 log = logging.getLogger("aegis.node")
-
-_DIFFERS: Final = (
-    "node=%s: a %s had another result in its dry run. Unless its handler intends that, this replica may have diverged: "
-    "make `dry_run` undo everything, and the handler deterministic and free of commits. This is logged only once"
-)
 
 
 class DryRunAdapter:
@@ -32,7 +23,6 @@ class DryRunAdapter:
     def __init__(self, engine: StorageEngine) -> None:
         self._engine, self._methods = engine, checked_handlers(engine)
         self._reported: set[tuple[type, type]] = set()
-        self._differing: set[type] = set()
 
     @guarded
     def run_dry(self, stamp: int, run: Callable[[], int]) -> int:
@@ -72,21 +62,3 @@ class DryRunAdapter:
                 line = "node=%s: a %s has passed one dry run and failed the next: does `dry_run` undo everything?"
                 log.exception(line, self._engine.replica.node, type(command).__name__)
                 raise
-
-    @guarded
-    def report_difference(self, kind: type, tried: Any, applied: Any) -> None:
-        """Log the first result of each type of command that differs from that of its dry run."""
-        if kind not in self._differing and _differ(kind, tried, applied):
-            self._differing.add(kind)
-            log.warning(_DIFFERS, self._engine.replica.node, kind.__name__)
-
-
-def _differ(kind: type, *results: Any) -> bool:
-    """Return whether two results of a command differ for a client, which ignores the order of a set or dict."""
-    if Failure in map(type, results):
-        return True
-    try:
-        first, second = (result_decoder(kind).decode(msgspec.msgpack.encode(each)) for each in results)
-        return bool(first != second)
-    except Exception:  # the program's own types may raise anything, which must not halt the replica
-        return False

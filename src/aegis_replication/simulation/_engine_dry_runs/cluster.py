@@ -71,10 +71,6 @@ class _DryRunEngine(ListEngine):
         for command in commands:
             self.try_command(command)
 
-    def report_difference(self, kind: type, tried: Any, applied: Any) -> None:
-        """Fail, because these dry runs leave no trace."""
-        raise AssertionError(f"a {kind.__name__} had the result {tried} in its dry run, and then {applied}")
-
     def try_command(self, command: Any) -> Any:
         """Return the result of a command's handler, or raise its exception."""
         return self.handlers[command.__class__](command)
