@@ -75,6 +75,10 @@ class Direct(Inserts, TransactionalEngine):
         with closing(sqlite3.connect(directory / "items.db")) as copy:
             self.db.backup(copy)
 
+    def digest(self) -> bytes:
+        """Return the number of rows, which are only ever added."""
+        return ascii(self.db.execute("select max(rowid) from items").fetchone()).encode()
+
     def close(self) -> None:
         """Close the database."""
         self.db.close()

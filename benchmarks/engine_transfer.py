@@ -93,6 +93,10 @@ class Plain(StorageEngine):
         paths = [*self.directory.glob("*.data")]
         return lambda: [shutil.copy(path, directory) for path in paths]
 
+    def digest(self) -> bytes:
+        """Return the counter and the size of the files."""
+        return ascii(self.totals(Totals())).encode()
+
     def close(self) -> None:
         """Close the database."""
         self.db.close()

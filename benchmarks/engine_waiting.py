@@ -50,6 +50,10 @@ class Counter(StorageEngine):
         """Save the counter."""
         (directory / "count").write_text(str(self.count))
 
+    def digest(self) -> bytes:
+        """Return the counter."""
+        return b"%d" % self.count
+
     def close(self) -> None:
         """Do nothing."""
 

@@ -61,6 +61,9 @@ class Slow(StorageEngine):
         self.spend("checkpoint")
         (directory / "delay").write_bytes(msgspec.json.encode(self.delay))
 
+    def digest(self) -> bytes:
+        return msgspec.json.encode(self.delay)
+
     def close(self) -> None:
         pass
 

@@ -27,6 +27,9 @@ class Plain(StorageEngine):
     def checkpoint(self, directory):
         (directory / "counts.json").write_text(json.dumps(self.counts))
 
+    def digest(self):
+        return json.dumps(self.counts, sort_keys=True).encode()
+
     def close(self):
         pass
 
@@ -56,6 +59,9 @@ class Transactional(TransactionalEngine):
 
     def checkpoint(self, directory):
         (directory / "counts.db").write_bytes(self.db.serialize())
+
+    def digest(self):
+        return ascii(self.db.execute("select * from counts order by name").fetchall()).encode()
 
     def close(self):
         self.db.close()

@@ -42,6 +42,9 @@ class Counters(StorageEngine, Splittable):
     def checkpoint(self, directory):
         (directory / "counts.json").write_text(json.dumps(self.counts))
 
+    def digest(self):
+        return json.dumps(self.counts, sort_keys=True).encode()
+
     def close(self):
         pass
 

@@ -46,6 +46,9 @@ class Unguarded(Controlled, Splittable):
         with closing(sqlite3.connect(directory / "db")) as copy:
             self.db.backup(copy)
 
+    def digest(self):
+        return ascii(self.db.execute("select * from numbers order by name").fetchall()).encode()
+
     def close(self):
         self.db.close()
 

@@ -67,6 +67,9 @@ class Tally(Controlled):
         text = json.dumps({"count": self.total})
         return lambda: (self.enter("copy"), (directory / "state").write_text(text))
 
+    def digest(self):
+        return b"%d" % self.total
+
     def close(self):
         assert self.thread == threading.get_ident()
         self.enter("close")
@@ -124,6 +127,9 @@ class SqliteTally(Controlled, TransactionalEngine):
         self.enter("checkpoint")
         image = self.db.serialize()
         return lambda: (self.enter("copy"), (directory / "tally.db").write_bytes(image))
+
+    def digest(self):
+        return b"%d" % self.db.execute("select count from tally").fetchone()
 
     def close(self):
         self.db.close()

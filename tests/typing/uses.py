@@ -127,6 +127,16 @@ class NoOrders(Orders):
         return None
 
 
+class SmallOrders(Orders):
+    def digest(self) -> bytes:
+        return b""
+
+
+class LargeOrders(Orders):
+    def digest(self, after: int = 0) -> tuple[bytes, int | None]:
+        return b"", None if after else 1
+
+
 class StoredOrders(SQLiteEngine):
     kind = "orders"
     schema = "create table orders (number integer primary key, item text)"

@@ -7,6 +7,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from aegis_replication._tools.engine_check.digests import whole_digest
 from aegis_replication._tools.engine_check.driver import Driver, HandlerRaised, Outcome, Recorded, blaming, require
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.shard.map import Strategy
@@ -39,7 +40,7 @@ class History:
         self.outcomes: list[Outcome] = []
         self.recordings: list[Recorded] = []  # of a recorded engine, whose other replicas only replay
         self.answers: list[list[Outcome]] = []  # by position
-        self.digests: list[bytes | None] = []
+        self.digests: list[tuple[bytes, ...]] = []
         self.changes: list[int] = []  # the positions whose next command changes an answer
         self.compares_digests = False
         self.queries_reading_now: list[Any] = []
@@ -79,7 +80,7 @@ class History:
     def _record_state(self, first: Driver) -> None:
         """Append the current answers and digest."""
         self.answers.append(first.ask(self.queries))
-        self.digests.append(first.engine.digest())
+        self.digests.append(whole_digest(first.engine))
         with blaming("a query changes the state, or isn't deterministic"):
             self.expect(first, len(self.answers) - 1)
 
@@ -126,7 +127,7 @@ class History:
         require(not difference, f"{when}, {difference}")
         if self.compares_digests:
             cause = "unless `digest` is wrong, that command or an earlier one isn't deterministic"
-            require(driver.engine.digest() == self.digests[position], f"{when}, only the digests differ: {cause}")
+            require(whole_digest(driver.engine) == self.digests[position], f"{when}, only the digests differ: {cause}")
 
     def difference(self, answers: Sequence[Outcome], position: int) -> str:
         """Describe the first answer that differs from that at `position`, or return ""."""

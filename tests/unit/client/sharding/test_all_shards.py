@@ -41,6 +41,9 @@ class Counter(StorageEngine):
     def checkpoint(self, directory):
         pass
 
+    def digest(self):
+        return b"%d" % self.count
+
     def close(self):
         pass
 

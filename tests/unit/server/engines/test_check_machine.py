@@ -229,6 +229,24 @@ def omitting(key):
     return changed(File, view=lambda self: {name: value for name, value in self.rows.items() if name != key})
 
 
+class InParts(File):
+    """Each part of its digest is one row. A position is a tuple, and so arrives as a list."""
+
+    def digest(self, after=None):
+        later = sorted([name] for name in self.rows if after is None or [name] > after)
+        return (self.part(*later[0]), tuple(later[0])) if later else b""
+
+    def part(self, name):
+        return json.dumps([name, self.rows[name]]).encode()
+
+
+class WithCursor(File):
+    def digest(self, after=None):
+        if after is None:
+            self.cursor = iter(sorted(self.rows.items()))
+        return (repr(row).encode(), row[0]) if (row := next(self.cursor, None)) else (b"", None)
+
+
 RANDOM, REFUSES = "a handler isn't deterministic", "a handler changes something before it refuses"
 LATE, OUTSIDE, DIGEST = "a checkpoint fixes its view late", "metadata is stored outside", "`digest` differs for equal"
 WRONG = {
@@ -254,6 +272,13 @@ WRONG = {
     "digest of order": (changed(File, digest=lambda self: repr(self.rows).encode()), DIGEST),
     "digest of metadata": (changed(Sqlite, digest=lambda self: "".join(self.db.iterdump()).encode()), DIGEST),
     "constant digest": (changed(File, digest=lambda self: b""), "`digest` is the same"),
+    "digest of text": (changed(File, digest=lambda self: ("text", None)), "`digest` must return bytes"),
+    "late part": (changed(InParts, part=lambda self, name: ascii(name == "b" and self.replica.node).encode()), DIGEST),
+    "digest in a circle": (changed(File, digest=lambda self, after=None: (b"", 1)), "`digest` never ends"),
+    "endless digest": (changed(File, digest=lambda self, after=0: (b"", after + 1)), "`digest` never ends"),
+    "digest without after": (changed(File, digest=lambda self: (b"", 1)), "`digest` fails: TypeError"),
+    "large position": (changed(File, digest=lambda self: (b"", bytes(70_000))), "`digest` fails: .*small position"),
+    "digest with a cursor": (WithCursor, "`digest` depends on its earlier calls"),
     "old state": (KeepsRows, "`open` after `close` keeps old state"),
     "shared state": (changed(File, rows={}, open=lambda self, directory: self.rows.clear()), "engines share state"),
     "writing query": (changed(File, resolve=lambda self, query: self.rows.pop(query.name, None)), "a query changes"),
@@ -264,7 +289,13 @@ WRONG = {
 
 @pytest.mark.parametrize(
     "engine",
-    [File, PerReplica(lambda replica: File()), Sqlite, pytest.param(Rocks, marks=[needs_rocksdict, pytest.mark.long])],
+    [
+        File,
+        InParts,
+        PerReplica(lambda replica: File()),
+        Sqlite,
+        pytest.param(Rocks, marks=[needs_rocksdict, pytest.mark.long]),
+    ],
 )
 def test_lawful_engine_passes(engine):
     check_machine(engine, iter(COMMANDS), iter(QUERIES))

@@ -75,6 +75,7 @@ MISTAKES = {
     "Wrong.add is a generator": tally(add=lambda self, command: (yield)),
     "Wrong.checkpoint is a generator": tally(checkpoint=lambda self, directory: (yield)),
     "def count.self, query": tally(count=lambda self: 0),
+    "def digest.self, after=None": tally(digest=lambda self, after: b""),
     "def open.self, directory": tally(open=lambda self: None),
     "Wrong.check belongs to StorageEngine: rename": tally(check=handler(Reset)),
     "Wrong needs arguments": tally(__init__=lambda self, size: None),

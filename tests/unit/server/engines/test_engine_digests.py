@@ -4,12 +4,9 @@ import threading
 
 import pytest
 
-from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._core.replica import replica as replica_module
 from aegis_replication._core.replica.comparison import StateComparison
 from aegis_replication._server.node.probes import replica_status
-from aegis_replication._server.observability.diagnosis import diagnose
-from aegis_replication._server.observability.survey import SurveyedNode
 from tests.support.storage_engines import Controls, Count, Tally
 from tests.support.tally_clusters import add, all_applied, cluster_of, engine_of, follower_of, until
 
@@ -96,14 +93,3 @@ async def test_a_failing_digest_shows_in_the_status_and_stops_nothing(digest, te
         await until(lambda: text in str(replica_status(cluster.nodes["n1"].replica()).not_compared))
         await add(db, 1)
         assert await db.query(Count()) == 2
-
-
-async def test_without_a_digest_the_status_says_that_replicas_are_not_compared():
-    async with cluster_of(Tally, Controls(), 1) as cluster:
-        await add(cluster.client(), 1)
-        report = StatusReport(node="n1", groups={"1": replica_status(cluster.nodes["n1"].replica())})
-
-    found = diagnose([SurveyedNode("n1", "", report)], None)
-
-    note = "replicas aren't compared, so divergence would go unnoticed: the tally engine has no digest method"
-    assert (found.notes, found.rows[0]["not_compared"], found.problems) == ([note], note, [])
