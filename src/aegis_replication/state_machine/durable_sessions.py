@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain
 from types import GeneratorType
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -23,6 +23,7 @@ from aegis_replication.state_machine.base import (
     SessionRows,
     Steps,
 )
+from aegis_replication.state_machine.commands import SESSION_BYTES
 from aegis_replication.state_machine.sessions import (
     IDLE_MS,
     SESSIONS_MAX,
@@ -32,8 +33,23 @@ from aegis_replication.state_machine.sessions import (
     write_session,
 )
 
-_Row: TypeAlias = tuple[int, int, bytes]
-"""A stored session: the stamp of its last use, its rank among the sessions used at that stamp, and the session."""
+FORMAT_RESULT_ROWS: Final = 16
+"""The first format of entries whose large results get rows of their own, so that no later commit writes them again."""
+
+_INLINE_RESULT_BYTES_MAX: Final = 1_024  # no less than a Failure counts for, because those stay in their session's row
+_RESULT_PREFIX: Final = b"results/"
+
+
+class _Row(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A stored session."""
+
+    used: int  # the stamp of its last use
+    rank: int  # among the sessions that were used at that stamp
+    packed: bytes
+    large: tuple[
+        int, ...
+    ] = ()  # the sequences whose results have rows of their own. It is stored only if there are any
+
 
 _encode = msgspec.msgpack.Encoder().encode
 _ROW_DECODER: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(_Row)
@@ -47,6 +63,10 @@ class DurableSessionMachine(SessionMachine):
         super().__init__(cast(CommandMachine, own), sessions_max=sessions_max, idle_ms=idle_ms)
         # The sessions that the machine stores a row of.
         self._stored_sessions: set[SessionId] = set()
+        # The results that have rows of their own, by session and sequence.
+        self._stored_results: dict[SessionId, dict[int, Any]] = {}
+        # The format of the last applied entry.
+        self._format = 0
         # Whether `close` and `open` do nothing, while a node that has applied no entry restarts with this machine.
         self.is_kept_open = False
         self._is_open = False
@@ -77,20 +97,32 @@ class DurableSessionMachine(SessionMachine):
                 "or (0, 0) for a new state"
             ) from None
         try:
-            rows = [(*_ROW_DECODER.decode(row), name) for name, row in self.own.sessions()]
-            rows.sort(key=lambda row: row[:2])
-            self._replace_sessions(OrderedDict((name, read_session(packed)) for _, _, packed, name in rows))
+            self._load_sessions(dict(self.own.sessions()))
         except UNDECODABLE as error:
             raise StorageError(
                 f"the {self.inner.kind} machine's own state at entry {index} holds a session that can't be read "
                 f"({error}): if `load_metadata` or `sessions` also returns the machine's own keys, leave them out; "
                 "otherwise, restore this node from its peers, under a new name"
             ) from None
-        self._stored_sessions = set(self._sessions)
         return EntryId(term, index)
+
+    def _load_sessions(self, stored: dict[bytes, bytes]) -> None:
+        """Continue with the sessions in the `stored` rows. Raises MsgspecError if a row is damaged or missing."""
+        rows = {name: _ROW_DECODER.decode(row) for name, row in stored.items() if not _is_result_key(name)}
+        sessions: OrderedDict[SessionId, Any] = OrderedDict()
+        self._stored_sessions, self._stored_results = set(rows), {}
+        for name, row in sorted(rows.items(), key=lambda each: (each[1].used, each[1].rank)):
+            large = [(sequence, stored.get(_result_key(name, sequence), b"")) for sequence in row.large]
+            if not all(result for _, result in large):
+                raise msgspec.DecodeError("the row of one of its results is missing")
+            sessions[name] = session = read_session(row.packed, large)
+            if large:
+                self._stored_results[name] = {sequence: session.results[sequence] for sequence in row.large}
+        self._replace_sessions(sessions)
 
     def apply_in_steps(self, entry: Entry) -> Steps:
         """Apply an entry and commit it with the sessions that it changed. See `base.apply_in_steps`."""
+        self._format = entry.format
         results = yield from super().apply_in_steps(entry)
         self.own.commit(entry.term, entry.index, self._changed_rows(entry.stamp))
         return results
@@ -105,16 +137,32 @@ class DurableSessionMachine(SessionMachine):
             if self._sessions[name].used not in stamps:
                 break
             used.append(name)
-        rows: dict[SessionId, bytes | None] = {
-            name: _encode((self._sessions[name].used, rank, write_session(self._sessions[name])))
-            for rank, name in enumerate(reversed(used))
-        }
+        rows: dict[bytes, bytes | None] = {}
+        for rank, name in enumerate(reversed(used)):
+            session, large = self._sessions[name], {}
+            if session.bytes > _INLINE_RESULT_BYTES_MAX and self._format >= FORMAT_RESULT_ROWS:
+                weights = session.weights
+                large = {each: session.results[each] for each in weights if weights[each] > _INLINE_RESULT_BYTES_MAX}
+            row = session.used, rank, write_session(session, large)
+            rows[name] = _encode((*row, sorted(large)) if large else row)
+            if large or name in self._stored_results:
+                rows |= self._changed_result_rows(name, large)
         self._stored_sessions.update(used)
         if len(self._stored_sessions) > len(self._sessions):
             gone = [name for name in self._stored_sessions if name not in self._sessions]
             self._stored_sessions.difference_update(gone)
-            rows.update(dict.fromkeys(gone))
+            for name in gone:
+                rows |= {name: None} | self._changed_result_rows(name, {})
         return rows
+
+    def _changed_result_rows(self, name: SessionId, large: dict[int, Any]) -> dict[bytes, bytes | None]:
+        """Return the rows that change if exactly the `large` results of a session are to have their own."""
+        stored = self._stored_results.pop(name, {})
+        if large:
+            self._stored_results[name] = large
+        # A session that was forgotten and opened again since the last commit can have another result for a sequence.
+        new = {_result_key(name, each): _encode(large[each]) for each in large if stored.get(each) is not large[each]}
+        return {_result_key(name, each): None for each in stored if each not in large} | new
 
     def sync(self, position: EntryId) -> None:
         """Make all entries up to `position` durable."""
@@ -155,7 +203,7 @@ class DurableSessionMachine(SessionMachine):
             files = f"the files of the {self.inner.kind} machine"
             raise CorruptRecord(files, 0, f"its state at entry {position.index}", "an older or empty state")
         yield from self._restore_in_steps(chain([head], stream), restore_own)
-        self._stored_sessions = set(self._sessions)
+        self._stored_sessions, self._stored_results = set(self._sessions), {}
 
     def _abandon_restore(self) -> None:
         """Let the wrapped machine undo a restore that will not be finished."""
@@ -173,3 +221,13 @@ class DurableSessionMachine(SessionMachine):
             self._is_open = False
             self._abandon_restore()
             self.own.close()
+
+
+def _result_key(name: SessionId, sequence: int) -> bytes:
+    """Return the key of a large result's row. It is longer than the name of any session."""
+    return _RESULT_PREFIX + name + sequence.to_bytes(8)
+
+
+def _is_result_key(key: bytes) -> bool:
+    """Return whether `key` is from `_result_key`."""
+    return len(key) > SESSION_BYTES and key.startswith(_RESULT_PREFIX)

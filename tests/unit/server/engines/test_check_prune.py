@@ -7,7 +7,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._server.storage_engines.declarations import checked_handlers
 from aegis_replication._tools.engine_check import rules, splits
-from aegis_replication.storage_engine import Splittable, handles
+from aegis_replication.storage_engine import Splittable, StorageEngine, handles
 from aegis_replication.testing import check_machine
 from tests.support.splitting import Balance, Deposit, DurableLedger, Fill, FixedLedger, Ledger, Migrate, Summarize
 
@@ -28,7 +28,7 @@ def check(engine, **options):
 
 def ledger(base=Ledger, **members):
     """Return an engine that has neither `sizes` nor a digest to give a mistake away."""
-    return type("Mine", (base,), {"sizes": Splittable.sizes, "digest": lambda self: None} | members)
+    return type("Mine", (base,), {"sizes": Splittable.sizes, "digest": StorageEngine.digest} | members)
 
 
 def keeping(keeps):
