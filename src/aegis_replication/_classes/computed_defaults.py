@@ -1,7 +1,6 @@
 """The defaults of an own machine's commands that a factory computes. The leader logs them, so that replicas agree."""
 
 import dataclasses
-import logging
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, Final
@@ -10,6 +9,7 @@ import msgspec
 
 from aegis_replication._classes.fields import join_container, split_container
 from aegis_replication._classes.records import is_encoded_as
+from aegis_replication.errors import InvalidArgument
 
 _CONSTANT: Final = (msgspec.NODEFAULT, dataclasses.MISSING, list, dict, set, frozenset, tuple, bytearray)
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw] | dict[Any, msgspec.Raw]).decode
@@ -32,19 +32,16 @@ def _computed_field_names(kind: type) -> frozenset[str]:
     )
 
 
-@lru_cache(maxsize=1024)
-def warn_of_unlogged_defaults(kind: type) -> None:
-    """Log once if a set's member or a dict's key in `kind` has a computed default, which the leader doesn't log."""
+def refuse_unlogged_defaults(kind: type) -> None:
+    """Raise InvalidArgument if a set's member or a dict's key in `kind` has a computed default. No leader logs it."""
     parts = [*_parts_within(_type_info(kind))]
     hashed = [each.key_type for each in parts if isinstance(each, msgspec.inspect.DictType)]
     hashed += [each for each in parts if isinstance(each, msgspec.inspect.SetType | msgspec.inspect.FrozenSetType)]
     names = {each.name for part in hashed for each in _fields_within(part) if each.default_factory not in _CONSTANT}
     if names:
-        logging.getLogger("aegis.state_machine").warning(
-            "%s has a default_factory within a set or a dict's key (%s). If a client omits such a field, each replica "
-            "runs the factory itself, and the replicas can differ. Use a constant default",
-            kind.__qualname__,
-            ", ".join(sorted(names)),
+        raise InvalidArgument(
+            f"{kind.__name__} has a default_factory within a set or a dict's key ({', '.join(sorted(names))}), which "
+            "each replica would run by itself: give that field a constant default, or none"
         )
 
 

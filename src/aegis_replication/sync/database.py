@@ -68,7 +68,8 @@ class Database(Client):
         """Close the client and stop the node. Leaving the `with` block calls this method.
 
         A node that leads first transfers leadership to another voter, for at most three election timeouts. It then
-        finishes an overdue snapshot or compaction, so that short runs don't grow its directory.
+        finishes an overdue snapshot or compaction, so that short runs don't grow its directory. It also saves the state
+        of a plain storage engine, or of an own machine in memory.
 
         All acknowledged writes are on the node's disk.
         """

@@ -131,6 +131,29 @@ async def test_leader_whose_prune_alone_fails_hands_over():
         assert len(await it.db.query_all(query("select 1"))) == 2
 
 
+@in_virtual_time
+async def test_prune_with_another_order_starts_at_none_after_a_restart_and_leaves_no_foreign_row():
+    def stalling(engine, after):
+        positions.append(after)
+        return after or NAMES[1]
+
+    def backwards(engine, after):
+        [(name,)] = engine.db.execute("select max(name) from payments where name < ?", [after or "~"])
+        if name and not engine.replica.owns(name):
+            engine.db.execute("delete from payments where name = ?", [name])
+        return name
+
+    positions = []
+    async with deployment(accounts(prune=stalling), size=1, shards=1) as it:
+        await split(it)
+        await until(lambda: positions.count(NAMES[1]) > 50)
+
+        await it.deploy(accounts(prune=backwards))
+
+        counts = await it.db.query_all(query("select count(*) from payments"))
+        assert sum(rows for [[rows]] in counts) == len(NAMES)
+
+
 # --- a failed replay ---
 
 

@@ -3,6 +3,7 @@
 from typing import Any
 
 from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.computed_defaults import refuse_unlogged_defaults
 from aegis_replication._classes.machine import UserMachine
 from aegis_replication._classes.runner import instantiate
 from aegis_replication._core.replica.machine_parts import find_part
@@ -65,4 +66,9 @@ def machine_for(machine: Any = None) -> Machine:
 def _guarded(machine: Any) -> Any:
     """Return `machine` within an OwnMachine, unless it is one of this package's machines or wraps one."""
     is_ours = any(find_part(machine, kind) is not None for kind in (OwnMachine, KeyValueMachine, UserMachine))
-    return machine if is_ours else OwnMachine(machine)
+    if is_ours:
+        return machine
+    own = OwnMachine(machine)
+    for kind in own.command_types:
+        refuse_unlogged_defaults(kind)
+    return own

@@ -1,10 +1,10 @@
-"""Finds the mistakes about which `check_machine` only warns, because earlier releases have let them pass.
+"""Finds the mistakes that only other sequences of commands than the given one show.
 
-For the same reason, a search that the engine breaks with an exception finds nothing.
+An engine may never meet such a sequence, so a search that it breaks with an exception finds nothing.
 """
 
 import shutil
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Sized
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -25,8 +25,8 @@ _DEPENDS_ON_PRUNING: Final = (
 )
 
 
-def find_hazards(history: History, splits: SplitCheck | None) -> Iterator[str]:
-    """Yield at most one warning of each kind, for an engine that has passed all checks."""
+def check_hazards(history: History, splits: SplitCheck | None) -> None:
+    """Raise Mistake for the first one that is found. The engine must have passed all other checks."""
     searches: dict[str, list[Callable[[], str]]] = {
         _LATE_REFUSAL: [partial(_change_by_refusal, history, *each) for each in _accepted_batches(history)],
         _SHARED_FILES: [partial(_loss_in_copy, history, splits, each + 1) for each in history.sample_changes()],
@@ -34,7 +34,7 @@ def find_hazards(history: History, splits: SplitCheck | None) -> Iterator[str]:
     }
     for hazard, attempts in searches.items():
         if evidence := next(filter(None, map(_evidence_from, attempts)), ""):
-            yield f"{hazard}: {evidence}"
+            raise Mistake(f"{hazard}: {evidence}")
 
 
 def _evidence_from(search: Callable[[], str]) -> str:

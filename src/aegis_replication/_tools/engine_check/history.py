@@ -43,7 +43,6 @@ class History:
         self.digests: list[tuple[bytes, ...]] = []
         self.changes: list[int] = []  # the positions whose next command changes an answer
         self.compares_digests = False
-        self.queries_reading_now: list[Any] = []
 
     @property
     def is_recorded(self) -> bool:
@@ -99,7 +98,7 @@ class History:
         home = self.new_directory()
         engine = self._make(info := ReplicaInfo(home, home.name, strategy=self.strategy))
         engine.replica = info
-        with closing(Driver(engine, self.queries_reading_now.append, self.recordings)) as driver:
+        with closing(Driver(engine, self.recordings)) as driver:
             driver.open(directory or self.new_directory())
             yield driver
 

@@ -1,13 +1,11 @@
-"""`check_machine` warns of the mistakes that earlier releases have let pass, and never fails for them."""
+"""`check_machine` finds the mistakes that only other sequences of commands than the given one show."""
 
 import json
 import os
 import shutil
-import warnings
 
 import pytest
 
-from aegis_replication._base import soft_warnings
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.errors import CommandFailed
 from aegis_replication.sqlite import SQLiteEngine
@@ -124,15 +122,9 @@ class LoopingOnSQLite(SQLiteEngine, Splittable):
         self.db.executemany("delete from names where name = ?", [row for row in rows if not self.replica.owns(*row)])
 
 
-def warnings_of(engine):
-    with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
-        check_machine(engine, COMMANDS, QUERIES)
-    return caught
-
-
 @pytest.mark.parametrize("engine", [Segments, LoopingOnSQLite])
-def test_a_correct_engine_gets_no_warning(engine):
-    assert not warnings_of(engine)
+def test_a_correct_engine_passes(engine):
+    check_machine(engine, COMMANDS, QUERIES)
 
 
 @pytest.mark.parametrize(
@@ -144,21 +136,10 @@ def test_a_correct_engine_gets_no_warning(engine):
         (Counting, "depends on how far the pruning is"),
     ],
 )
-def test_a_hazard_gets_one_warning_at_the_line_of_the_check(engine, advice):
-    [warning] = warnings_of(engine)
-
-    assert advice in str(warning.message)
-    assert warning.filename == __file__
-
-
-def test_a_warning_that_is_an_error_is_logged_instead(caplog):
-    soft_warnings._log_once.cache_clear()
-
-    with warnings.catch_warnings(action="error"):
-        check_machine(Looping, COMMANDS, QUERIES)
-
-    assert "before it refuses" in caplog.text
+def test_a_hazard_fails_the_check(engine, advice):
+    with pytest.raises(AssertionError, match=advice):
+        check_machine(engine, COMMANDS, QUERIES)
 
 
 def test_an_exception_for_a_command_that_was_not_given_fails_no_check():
-    assert not warnings_of(FailingForOneItem)
+    check_machine(FailingForOneItem, COMMANDS, QUERIES)

@@ -163,7 +163,7 @@ async def test_a_marked_periodic_command_is_refused_at_the_start():
     class Paying(MarkedLedger):
         periodic_commands = {Pay("a"): 60}  # noqa: RUF012
 
-    with pytest.raises(aegis.AegisError, match="Pay has a ShardKey, but every shard runs it"):
+    with pytest.raises(aegis.AegisError, match=r"Pay.*has a ShardKey, but every shard runs it"):
         await aegis.open(state_machine=Paying, shards=2).__aenter__()
 
 

@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.services.storage_engines.periodic import PeriodicCommands
 from aegis_replication._tools.engine_check import rules
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._threaded import PeriodicCommand
 from aegis_replication.storage_engine import Command, handles
 from aegis_replication.testing import check_machine
@@ -124,21 +125,15 @@ async def test_command_that_check_refuses_is_reported(caplog):
         *({Add(): seconds} for seconds in (0, nan, inf, True, timedelta(1))),
     ],
 )
-async def test_wrong_declaration_is_ignored_with_a_warning(commands, caplog):
-    async with cluster_of(declaring(commands), controls := Controls(), 1) as cluster:
-        await cluster.client().call(Add())
-
-    assert controls.calls["add"] == 1
-    assert "Periodic.periodic_commands is ignored" in caplog.text
+async def test_wrong_declaration_is_refused_at_the_start(commands):
+    with pytest.raises(InvalidArgument, match=r"Periodic\.periodic_commands"):
+        async with cluster_of(declaring(commands), Controls(), 1):
+            pass
 
 
-def test_check_machine_warns_of_a_wrong_declaration(monkeypatch):
-    monkeypatch.setattr(rules, "_check_rules", lambda *_: None)
-
-    with pytest.warns(RuntimeWarning, match="periodic_commands is ignored") as caught:
+def test_check_machine_refuses_a_wrong_declaration():
+    with pytest.raises(InvalidArgument, match=r"periodic_commands is .*: map commands to seconds"):
         check_machine(declaring([Add()]), [Add()], [Count()])
-
-    assert caught[0].filename == __file__
 
 
 def test_check_machine_runs_periodic_commands(monkeypatch):

@@ -51,7 +51,7 @@ class Item:
 
 
 ITEM, DOUBLED = Item(Decimal("1.10")), Item(Decimal("2.20"))
-ECHOES = [EchoItems(Page([ITEM])), EchoItems(None), EchoNested({"a": (ITEM,)}), EchoInherited(Decimal(1)), Echo([1])]
+ECHOES = [EchoItems(Page([ITEM])), EchoItems(None), EchoNested({"a": (ITEM,)}), EchoInherited(Decimal(1))]
 
 
 @pytest.fixture(params=[Tally, SqliteTally])
@@ -81,6 +81,9 @@ async def check_calls(call, query):
         await query(Count)
     with pytest.raises(aegis.InvalidArgument, match="Expected `bytes`, got `int`"):
         await call(Add(1))
+    for generic in Echo[Decimal](Decimal(1)), EchoPage[Item](None):
+        with pytest.raises(aegis.InvalidArgument, match=r"depends on a type parameter.*send a subclass"):
+            await query(generic)
     assert await query(Count()) == 1
 
 
