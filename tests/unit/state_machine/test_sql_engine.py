@@ -123,6 +123,21 @@ def test_only_a_datetime_without_a_zone_is_refused(request_type):
             request_type("", parameters)
 
 
+async def test_directory_of_the_earlier_example_is_refused_and_unchanged(tmp_path):
+    def contents():
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file() and path.name != "lock"}
+
+    async with aegis.open(tmp_path, state_machine=type("Earlier", (SqlEngine,), {"kind": "sqlite"})):
+        pass
+    (tmp_path / "snapshots" / "1-1-1.tmp").write_text("a leftover, which the recovery of the log would delete")
+    before = contents()
+
+    with pytest.raises(aegis.ConfigError, match="holds a 'sqlite' machine"):
+        await aegis.open(tmp_path, state_machine=SqlEngine).start()
+
+    assert contents() == before
+
+
 async def test_only_the_shard_of_a_tenant_accepts_its_requests():
     write, read = sharded.TenantWrite("bob", [Execute("select 1")]), sharded.TenantRead("bob", Select("select 1"))
     async with aegis.LocalCluster(1, shards=4, state_machine=sharded.TenantsEngine) as cluster:
