@@ -21,7 +21,7 @@ class Database(Driver):
     def __init__(self, directory: Path, kind: Any = SqlEngine) -> None:
         engine = kind()
         engine.replica = ReplicaInfo(directory, "n1", strategy="range")
-        super().__init__(engine, lambda query: None)
+        super().__init__(engine)
         directory.mkdir(exist_ok=True)
         self.open(directory)
 
