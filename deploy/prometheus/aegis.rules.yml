@@ -65,10 +65,10 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value }} replicas of group {{ $labels.group }} differ from the others"
           description: >-
-            They carried out the same commands and hold another state: what clients read depends on who leads.
-            `aegis status` names them and says what to do: mostly, stop the odd one, set its files aside, and let the
-            others fill it. If it comes again, a command of a replicated class or a storage engine depends on more than
-            the state and its arguments. Test an engine with `check_machine`.
+            They carried out the same commands and hold another state. An outvoted replica repairs itself. Without a
+            majority, what clients read depends on who leads: see `aegis status`, and run `aegis cluster choose-copy`.
+            If it comes again, a command of a replicated class or a storage engine depends on more than the state and
+            its arguments. Test an engine with `check_machine`.
 
       - alert: AegisReplicaStalled
         expr: max by (job, instance) (aegis_raft_stalled) == 1

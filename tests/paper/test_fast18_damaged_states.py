@@ -161,7 +161,7 @@ def test_repair_status_names_damaged_snapshot_and_awaited_peers() -> None:
     before = raft.repair.describe()
     told(raft, "c", EntriesLacked((STATE,)))
 
-    assert first == ["4.snap: rotten: waiting for a leader's snapshot, and starting no elections"]
+    assert first == ["4.snap: rotten: waiting for another member's snapshot, and starting no elections"]
     assert before == "the state up to entry 4 is damaged on this disk: waiting for b, c"
     assert raft.repair.describe() == f"{before.removesuffix('b, c')}b; c can't help"
 

@@ -252,5 +252,5 @@ async def test_damaged_snapshot_is_replaced_with_a_copy_from_the_leader(cluster_
     assert await asyncio.to_thread(copies_equal_after_stop, cluster)
     log = node.log_path.read_text()  # complete only once the node has stopped
     assert any(f"{path}: damaged at byte " in log for path in paths)
-    assert ": waiting for a leader's snapshot, and starting no elections" in log
+    assert ": waiting for another member's snapshot, and starting no elections" in log
     assert "received an intact copy of the damaged state from " in log

@@ -32,6 +32,24 @@ def transfer_leader(node: str | None = None, /, *, options: ClientOptions = CLIE
     print_done(f"{leader} leads", {"leader": leader}, options.output, message=f"{leader} is the leader")
 
 
+@subcommand(app, "aegis cluster choose-copy n2", "aegis cluster choose-copy n2 --shard 3")
+def choose_copy(node: str, /, *, shard: int | None = None, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Declare the state of NODE to be the right one, if replicas differ and no majority agrees.
+
+    NODE becomes the leader. Each replica that differs from it keeps a copy of its own state, and takes the leader's.
+
+    Parameters
+    ----------
+    node
+        The name of a voter that has the right state.
+    shard
+        The shard whose replicas differ.
+    """
+    options.call(lambda db: db.choose_copy(node, shard=shard))
+    message = f"{node} is the leader, and the replicas that differ will take its state: watch `aegis status`"
+    print_done(f"{node} leads", {"leader": node}, options.output, message=message)
+
+
 @subcommand(app, "aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json")
 def lease(switch: Literal["on", "off"] | None = None, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Show whether lease reads are enabled, or turn them on or off.

@@ -6,12 +6,23 @@ from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log.frames import Entry, EntryId
 
 
+class Verdict(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A replica's record that its state has differed from another's. It lasts until a comparison finds them equal."""
+
+    index: LogIndex  # of the entry after which the states were compared
+    part: bytes = b""  # where the digest of an engine began
+    is_outvoted: bool = False  # whether the state must be replaced
+    is_kept: bool = False  # whether a file has a copy of it
+    is_replaced: bool = False  # whether that has happened
+
+
 class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The state that a replica must keep across restarts (Figure 2, "Persistent state")."""
 
     term: Term = 0
     voted_for: NodeId | None = None
     origin: int = 0  # the cluster id, see Configuration; 0: not known yet
+    verdict: Verdict | None = None
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False, array_like=True):

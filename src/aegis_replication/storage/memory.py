@@ -45,7 +45,7 @@ class MemoryStorage:
             records = self._live_records.of(group)
             if records.snapshot is None or records.snapshot.index < meta.index:
                 state = records.hard_state or HardState()
-                state = HardState(meta.term, None, state.origin) if state.term < meta.term else state
+                state = HardState(meta.term, None, state.origin, state.verdict) if state.term < meta.term else state
                 self._apply_write(LogWrite(group, 0, state, snapshot=meta))
         found = {}
         for group, records in sorted(self._live_records.groups.items()):

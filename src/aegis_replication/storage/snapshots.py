@@ -12,13 +12,16 @@ import contextlib
 import errno
 import re
 from collections import deque
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from functools import partial
 
-from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, Term
+from aegis_replication import __version__
+from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId, Term
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.log import EntryId, SnapshotMeta
+from aegis_replication.storage.backup_file import BackupHead
 from aegis_replication.storage.files import Files, opened
+from aegis_replication.storage.outvoted import write_copy
 from aegis_replication.storage.snapshot_arrival import Arrival
 from aegis_replication.storage.snapshot_format import (
     FORMAT_CHECKPOINT,
@@ -220,6 +223,13 @@ class FileSnapshots:
             except BaseException:
                 file.drop()
                 raise
+
+    def keep(
+        self, node: NodeId, group: GroupId, meta: SnapshotMeta, pieces: Iterable[bytes]
+    ) -> Generator[Callable[[], object] | None, None, None]:
+        """Return the steps that write a state as a backup for the operator; see `outvoted.write_copy`."""
+        head = BackupHead(self.cluster, node, group, *meta.id, meta.stamp >> 16, 0, __version__)
+        return write_copy(self._files, self.path, head, meta, pieces)
 
     def publish(self, group: GroupId, meta: SnapshotMeta, file: AppendedFile) -> None:
         """Flush a complete file, and name it durably. May be called in another thread, before `set_as_newest`."""

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication._base.system.terminal import quote
 from aegis_replication.errors import CorruptRecord, DiskFailed, readable
@@ -151,7 +153,7 @@ def _write_newer_snapshots(
             if group.hard_state.term < meta.term:
                 # A leader's snapshot brings its term with it, in one write. That write is missing, and no vote can have
                 # been given in this term before it was durable (Figure 2).
-                group.hard_state = state = HardState(meta.term, None, group.hard_state.origin)
+                group.hard_state = state = replace(group.hard_state, term=meta.term, voted_for=None)
             writes.append(LogWrite(group_id, 0, state, snapshot=meta))
     if writes:
         wal.write(writes, durable=True)

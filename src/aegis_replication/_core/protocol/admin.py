@@ -36,6 +36,13 @@ class Transfer(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="tran
     target: NodeId | None = None
 
 
+class ChooseCopy(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="choose"):
+    """Make `target` the leader, and have the replicas that differ take its state."""
+
+    target: NodeId
+    order: int  # drawn by the client, so that a repeated request replaces no state twice
+
+
 class Jointly(msgspec.Struct, frozen=True, array_like=True, tag="jointly"):
     """Perform a change through a joint configuration, even if a single step would suffice."""
 
@@ -54,7 +61,9 @@ class ChangeSettings(msgspec.Struct, frozen=True, array_like=True, tag="settings
     changes: ClusterSettings
 
 
-AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease | ChangeSettings | EnableShards
+AdminRequest: TypeAlias = (
+    MemberChange | Members | Transfer | ChooseCopy | Jointly | SetLease | ChangeSettings | EnableShards
+)
 
 
 class MemberRow(msgspec.Struct, frozen=True):

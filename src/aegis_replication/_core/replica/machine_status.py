@@ -83,6 +83,11 @@ class MachineStatus:
         self.is_state_lost = True
         self._summarize()
 
+    def forget_failure(self) -> None:
+        """Record that the state can be loaded again from the machine's own files."""
+        self.is_state_lost, self.halted = False, ""
+        self._summarize()
+
     def halt(self, why: str) -> None:
         """Record that no entry is applied until a snapshot is loaded. A paused entry stays partly applied."""
         assert why, "a halt needs a reason"

@@ -204,10 +204,11 @@ class SnapshotSending:
         for former in self.receivers.keys() - members - self.transfers.keys():
             del self.receivers[former]
 
-    def stop(self) -> None:
-        """End all transfers, because this replica has stepped down."""
-        self.forget(set(self.transfers))
-        self.receivers.clear()
+    def stop(self, but: Set[NodeId] = frozenset()) -> None:
+        """End the transfers to all members `but` some, because this replica has stepped down."""
+        self.forget(self.transfers.keys() - but)
+        for target in self.receivers.keys() - self.transfers.keys():
+            del self.receivers[target]
 
     def take_ended(self) -> list[EndTransfer]:
         """Return the requests that release the sources of ended transfers. A new transfer replaces its source."""

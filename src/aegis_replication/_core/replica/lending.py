@@ -1,0 +1,96 @@
+"""Fetches a state from any member while the group has no leader.
+
+Replicas without a state can't lead, and refuse their votes to a member with a shorter log. That member would then
+never lead either, so it lends its state instead. A snapshot holds only committed entries, so it is valid in any term.
+"""
+
+from math import inf
+from typing import TypeGuard
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus import internal
+from aegis_replication._core.consensus.messages import (
+    NO_TERM,
+    InstallSnapshot,
+    LendingMessage,
+    Message,
+    SnapshotReply,
+    StateAsked,
+    StateDeclined,
+)
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.replacement import Replacement
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication.log import EntryId
+from aegis_replication.log.frames import FORMAT_LENDING
+
+
+class Lending:
+    """One replica's part in lending: it asks one member at a time, and answers those that ask."""
+
+    def __init__(self, raft: Raft, commands: Commands, flow: SnapshotFlow, replacement: Replacement) -> None:
+        self._raft, self._commands, self._flow, self._replacement = raft, commands, flow, replacement
+        # The members that have declined in this round, each with whether it has never applied the wanted entry.
+        self._declined: dict[NodeId, bool] = {}
+        self._due_ms = -inf
+
+    def ask(self, now_ms: float, booted_ms: float, effects: Effects) -> None:
+        """For a replica without a state: ask the next member. After a round of refusals, skip the entry if possible."""
+        raft, flow = self._raft, self._flow
+        if raft.leader is not None:
+            flow.lender, self._declined = None, {}
+            return
+        if now_ms < self._due_ms:
+            return
+        self._due_ms = now_ms + 2 * raft.config.heartbeat_interval_ms
+        wanted, others = raft.repair.wanted_state, sorted(raft.configurations.members - {raft.node})
+        told = raft.peer_infos
+        able = [node for node in others if node in told and told[node].format_highest >= FORMAT_LENDING]
+        untried = [node for node in able if node not in self._declined]
+        if flow.lender not in untried:
+            flow.lender = untried[0] if untried else None
+        if flow.lender is not None:
+            effects.messages.append((flow.lender, raft.group, StateAsked(wanted)))
+            return
+        declined, self._declined = self._declined, {}
+        is_unanimous = able == others and all(map(declined.get, others))
+        if is_unanimous and self._replacement.has_never_applied(wanted.index, booted_ms):
+            self._replacement.withdraw(wanted.index)
+        elif not others:
+            self._commands.give_up()
+
+    def on_message(
+        self, source: NodeId, message: LendingMessage, now_ms: float, booted_ms: float, effects: Effects
+    ) -> None:
+        """Handle a request for this replica's state, a refusal, a lent chunk, or the reply to one."""
+        raft, flow = self._raft, self._flow
+        if source not in raft.configurations.members:
+            return
+        if isinstance(message, StateAsked):
+            self._answer(source, message.entry, now_ms, booted_ms, effects)
+        elif isinstance(message, SnapshotReply):
+            flow.on_borrower_reply(source, message, now_ms)
+        elif source != flow.lender or not raft.repair.lacks_state:
+            return
+        elif isinstance(message, InstallSnapshot):
+            internal.on_chunk_lent(raft, source, message)
+        elif message.entry == raft.repair.wanted_state:
+            self._declined[source], self._due_ms = message.has_never_applied, -inf
+
+    def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, booted_ms: float, effects: Effects) -> None:
+        """Lend a state that includes the entry `wanted`, or decline. A leader sends its state as to any follower."""
+        commands, replacement = self._commands, self._replacement
+        if self._raft.is_leader:
+            return
+        if commands.status.is_usable and replacement.verdict is None and commands.applied >= wanted.index:
+            self._flow.lend(source, wanted.index, now_ms, effects)
+        else:
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted.index, booted_ms))
+            effects.messages.append((source, self._raft.group, answer))
+
+
+def is_about_lending(message: Message) -> TypeGuard[LendingMessage]:
+    """Return whether `message` is a LendingMessage rather than a part of a leader's transfer."""
+    return isinstance(message, LendingMessage) and message.term == NO_TERM

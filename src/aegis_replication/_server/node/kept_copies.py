@@ -1,0 +1,26 @@
+"""Reports the copies that a node keeps of states which have differed from those of the other replicas."""
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.state_machine._redaction import prefixed
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage
+from aegis_replication.storage.outvoted import OUTVOTED
+
+_NAMES_MAX = 4
+
+
+def kept_copy_warnings(storage: Storage, replicas: Iterable[Replica]) -> Iterator[str]:
+    """Yield the reasons why states can't be copied, and a text that names the existing copies."""
+    for replica in replicas:
+        if replica.replacement.verdict is not None and (error := replica.replacement.keep_error):
+            yield prefixed(f"group {replica.group} keeps its differing state until it can save a copy: ", error)
+    if isinstance(storage, DirectoryStorage):
+        places = Path(storage.snapshots.path), Path(storage.path, MACHINES_NAME, OUTVOTED)
+        if copies := sorted(str(path) for place in places for path in place.glob(f"{OUTVOTED}-*")):
+            names = ", ".join(copies[:_NAMES_MAX]) + f" and {len(copies) - _NAMES_MAX} more" * (
+                len(copies) > _NAMES_MAX
+            )
+            yield f"it keeps states that have differed from other replicas' in {names}: inspect and delete them"
