@@ -1,7 +1,7 @@
-"""Measure what DryRunFirst and the SQLite bases cost with a quick handler, and what failing commands cost the others.
+"""Measure what DryRunFirst and SQLiteEngine cost with a quick handler, and what failing commands cost the others.
 
-Four clusters of three local nodes take turns: a minimal engine on SQLite, the same with dry runs, SQLiteEngine, and
-RecordedSQLiteEngine. Each figure is the median of the rounds' ratios. CPU time is that of all three nodes.
+Three clusters of three local nodes take turns: a minimal engine on SQLite, the same with dry runs, and SQLiteEngine.
+Each figure is the median of the rounds' ratios. CPU time is that of all three nodes.
 
     python benchmarks/engine_dry_runs.py [--rounds 7] [--seconds 1.5]
 """
@@ -24,7 +24,7 @@ from helpers.usage import cpu_seconds
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
-from aegis_replication.sqlite import RecordedSQLiteEngine, SQLiteEngine
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, DryRunFirst, TransactionalEngine, handles
 
 CALLERS = 1, 64
@@ -35,13 +35,6 @@ _numbers = count()
 
 class Insert(Command[None], frozen=True, tag=10):
     """Inserts one number. SQLite raises if it has more than 64 bits."""
-
-    key: str
-    value: int
-
-
-class Order(Command[int], frozen=True, tag=11):
-    """Reads 200 rows, and writes two."""
 
     key: str
     value: int
@@ -123,20 +116,7 @@ class Guarded(SQLiteEngine, Inserts):  # type: ignore[misc]
     """The same table on SQLiteEngine, which has dry runs too."""
 
     kind = "guarded"
-    schema = f"""{SCHEMA}; create table stock (id integer primary key, sold);
-        with recursive n(i) as (select 1 union all select i + 1 from n limit 200) insert into stock select i, 0 from n
-    """
-
-    @handles(Order)
-    def _order(self, command: Order) -> int:
-        _, least = min(self.db.execute("select sold, id from stock").fetchall())
-        self.db.execute("update stock set sold = sold + 1 where id = ?", [least])
-        self.db.execute("insert into items values (?, ?)", (command.key, least))
-        return int(least)
-
-
-class Recorded(Guarded, RecordedSQLiteEngine):  # type: ignore[misc]
-    """The same handlers, which run only on the leader."""
+    schema = SCHEMA
 
 
 class Sample(NamedTuple):
@@ -146,9 +126,7 @@ class Sample(NamedTuple):
     cpu_seconds_each: float
 
 
-async def sample(
-    nodes: LocalProcesses, callers: int, seconds: float, kind: type[Insert | Order] = Insert, has_failures: bool = False
-) -> Sample:
+async def sample(nodes: LocalProcesses, callers: int, seconds: float, has_failures: bool = False) -> Sample:
     """Write for `seconds`. With `has_failures`, every tenth command fails. An error of another ends the benchmark."""
 
     async def write() -> int:
@@ -158,7 +136,7 @@ async def sample(
                 with suppress(aegis.InvalidCommand, aegis.OutcomeUnknown):
                     await db.call(Insert("", 2**63))
             else:
-                await db.call(kind(f"{number:010}", number))
+                await db.call(Insert(f"{number:010}", number))
                 written += 1
         return written
 
@@ -177,8 +155,7 @@ async def measure(clusters: list[LocalProcesses], rounds: int, seconds: float) -
     for number in range(rounds):
         print(f"round {number + 1} of {rounds}", file=sys.stderr)
         for callers in CALLERS:
-            direct, tried, guarded, recorded = [await sample(nodes, callers, seconds) for nodes in clusters]
-            orders = [await sample(nodes, callers, seconds, Order) for nodes in clusters[2:]]
+            direct, tried, guarded = [await sample(nodes, callers, seconds) for nodes in clusters]
             mixed = await sample(clusters[1], callers, seconds, has_failures=True)
             for name, ratio in {
                 "CPU time with dry runs, beside none": tried.cpu_seconds_each / direct.cpu_seconds_each,
@@ -186,14 +163,6 @@ async def measure(clusters: list[LocalProcesses], rounds: int, seconds: float) -
                 "Rate of good writes if 10 % fail their dry runs": mixed.per_second / tried.per_second,
                 "CPU time of `SQLiteEngine`, beside dry runs alone": guarded.cpu_seconds_each / tried.cpu_seconds_each,
                 "Rate of `SQLiteEngine`, beside dry runs alone": guarded.per_second / tried.per_second,
-                "CPU time of `RecordedSQLiteEngine`, beside `SQLiteEngine`": (
-                    recorded.cpu_seconds_each / guarded.cpu_seconds_each
-                ),
-                "Rate of `RecordedSQLiteEngine`, beside `SQLiteEngine`": recorded.per_second / guarded.per_second,
-                "The same CPU time, if a command reads 200 rows and writes two": (
-                    orders[1].cpu_seconds_each / orders[0].cpu_seconds_each
-                ),
-                "The same rate, for that command": orders[1].per_second / orders[0].per_second,
             }.items():
                 ratios[name, callers].append(ratio)
     print("| Ratio | 1 caller | 64 callers |\n| --- | ---: | ---: |")
@@ -215,7 +184,7 @@ def main() -> None:
             nodes.start_and_wait()
             return nodes
 
-        clusters = [*map(start, ["Direct", "Tried", "Guarded", "Recorded"])]
+        clusters = [*map(start, ["Direct", "Tried", "Guarded"])]
         asyncio.run(measure(clusters, asked.rounds, asked.seconds))
 
 

@@ -6,7 +6,7 @@ It needs free space of eight times the data.
 
     python benchmarks/engine_growth.py [--mib 2048] [--row-bytes 100] [--shards 16|auto] [--keys [disk|memory]]
                                        [--strategy hash|range] [--random-keys] [--callers 1] [--load-only]
-                                       [--recorded] [--plot FILE.svg]
+                                       [--plot FILE.svg]
 """
 
 import argparse
@@ -278,7 +278,7 @@ async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
 
 def node_options(asked: argparse.Namespace) -> list[str]:
     """Return the flags of each node."""
-    engine = ("Recorded" if asked.recorded else "") + ("SplittingRows" if asked.shards == "auto" else "Rows")
+    engine = "SplittingRows" if asked.shards == "auto" else "Rows"
     options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:{engine}"]
     return [*options, "--log-level", "debug"]  # at which shards log their handovers
 
@@ -294,7 +294,6 @@ def main() -> None:
     parser.add_argument("--random-keys", action="store_true", help="load the keys in scattered order, not ascending")
     parser.add_argument("--callers", type=int, default=1, help="how many load at the same time (1)")
     parser.add_argument("--load-only", action="store_true", help="skip the backup and all that follows it")
-    parser.add_argument("--recorded", action="store_true", help="use RecordedSQLiteEngine instead of SQLiteEngine")
     parser.add_argument("--plot", type=Path, help="draw the latency over time into this SVG file")
     asked = parser.parse_args()
     shards = {"auto": True} if asked.shards == "auto" else {"shard_count": int(asked.shards)}

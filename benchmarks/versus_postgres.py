@@ -1,4 +1,4 @@
-"""Measure RecordedSQLiteEngine on three nodes beside PostgreSQL with two standbys, of which any one must flush.
+"""Measure SQLiteEngine on three nodes beside PostgreSQL with two standbys, of which any one must flush.
 
     python benchmarks/versus_postgres.py [--shards 0 16] [--callers 1 64] [--baseline CHECKOUT ...] [--no-postgres]
 

@@ -1,11 +1,11 @@
-"""The bank of versus_postgres.py, on RecordedSQLiteEngine and on PostgreSQL."""
+"""The bank of versus_postgres.py, on SQLiteEngine and on PostgreSQL."""
 
 import asyncio
 from collections.abc import Awaitable
 from typing import Any, Protocol
 
 import aegis_replication as aegis
-from aegis_replication.sqlite import RecordedSQLiteEngine
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 
 TENANTS = [f"t{number}" for number in range(1000)]
@@ -77,7 +77,7 @@ class Totals(Query[list[int]], frozen=True, tag=6):
     """Returns the row of TOTALS."""
 
 
-class BankEngine(RecordedSQLiteEngine):
+class BankEngine(SQLiteEngine):
     """The handlers of the bank."""
 
     kind = "bank"

@@ -8,7 +8,7 @@ from sqlalchemy import text
 
 import aegis_replication as aegis
 from aegis_replication.contrib.sqlalchemy import SQLAlchemyEngine
-from aegis_replication.sqlite import RecordedSQLiteEngine, SQLiteEngine
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, handles
 from tests.aging.measuring import measure_garbage, without_collections
 
@@ -46,17 +46,13 @@ class Plain(Handlers, SQLiteEngine):
     pass
 
 
-class Recorded(Handlers, RecordedSQLiteEngine):
-    pass
-
-
 class Mapped(Handlers, SQLAlchemyEngine):
     def run(self, sql, body):
         with self.session() as session:
             session.execute(text(sql), {"body": body})
 
 
-@pytest.mark.parametrize("engine", [Plain, Recorded, Mapped])
+@pytest.mark.parametrize("engine", [Plain, Mapped])
 async def test_failed_requests_leave_no_data_to_the_collector(engine, tmp_path):
     async with aegis.open(tmp_path / "db", state_machine=engine) as db:
         await db.call(Upload(b""))

@@ -1,6 +1,6 @@
-"""Makes the golden directory of RecordedSQLiteEngine, whose logs hold each kind of recording.
+"""Makes the golden directories of SQLiteEngine, whose logs hold each kind of recording.
 
-python -m tests.golden.make_recorded_engine tests/golden/recorded-engine-15.tar.xz
+python -m tests.golden.make_recorded_engine tests/golden/recorded-engine-16.tar.xz
 """
 
 import asyncio

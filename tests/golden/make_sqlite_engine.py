@@ -53,7 +53,7 @@ class Samples(SQLiteEngine):
 
     @handles(Digest)
     def read_digest(self, query):
-        return self.digest()
+        return self.digest()[0]
 
 
 async def fill(root: Path) -> None:

@@ -1,4 +1,4 @@
-"""The stored directory of RecordedSQLiteEngine opens, and its logged recordings make the same rows again."""
+"""The stored directories of SQLiteEngine open, and their logged recordings make the same rows again."""
 
 import shutil
 import tarfile
@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.sqlite import _replaying
 from tests.golden.make_recorded_engine import NAMES, VALUES, Add, Rows, Samples
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -20,8 +21,10 @@ class WithoutHandlers(Samples):
         raise NotImplementedError
 
 
-async def test_replay_of_the_stored_logs_makes_the_stored_rows_without_any_handler(tmp_path):
-    with tarfile.open(Path(__file__).with_name("recorded-engine-15.tar.xz")) as archive:
+@pytest.mark.parametrize("entry_format", [15, 16])
+async def test_replay_of_the_stored_logs_makes_the_stored_rows_without_any_handler(entry_format, tmp_path, monkeypatch):
+    monkeypatch.setattr(_replaying, "_platform", lambda: ("another",))  # so the checksums are verified
+    with tarfile.open(Path(__file__).with_name(f"recorded-engine-{entry_format}.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     shutil.copytree(tmp_path / "data", tmp_path / "logs")
     for shard in 2, 3:  # those of the founding, whose logs begin with the empty state

@@ -12,8 +12,8 @@ from tests.golden.make_sqlite_engine import COUNT, Add, Alter, Digest, Samples
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
-DIGEST = "44cbfd3b69d993d638327cdafec40965e7b42bd7a5fdbfe8f90804fb5317d3df"
-"""Replicas compare their digests across releases and versions of SQLite, so a change needs a `comparable_format`."""
+DIGEST = "8b5f5dde6d1df8ad6fc0f81a8d2daffc"
+"""Replicas compare their digests across releases and versions of SQLite, so a change needs another digest format."""
 
 LAYOUT = """select application_id, auto_vacuum, journal_mode, t.name, t.wr, c.name, c.pk
     from pragma_application_id, pragma_auto_vacuum, pragma_journal_mode,

@@ -1,4 +1,4 @@
-"""The storage engine of `engines`, built on `RecordedSQLiteEngine`. Each start of a process deploys other handlers."""
+"""The storage engine of `engines`, built on the former name of `SQLiteEngine`. Each start deploys other handlers."""
 
 import hashlib
 from typing import NamedTuple

@@ -1,6 +1,6 @@
-"""Engines that store the results of functions which differ between versions of SQLite."""
+"""An engine that stores the results of functions which differ between versions of SQLite."""
 
-from aegis_replication.sqlite import RecordedSQLiteEngine, SQLiteEngine
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 
 COMPUTED = """select round(?1, 2), printf('%.2f', ?1), cast(?1 / 3 as text),
@@ -27,7 +27,3 @@ class Prices(SQLiteEngine):
     @handles(Compute)
     def compute(self, query):
         return self.db.execute(COMPUTED, [query.amount]).fetchone()
-
-
-class RecordedPrices(Prices, RecordedSQLiteEngine):
-    pass

@@ -27,7 +27,7 @@ class MeasuredNotes(Notes):
 
     @handles(Contents)
     def contents(self, query):
-        return self.replica.node, self.digest(), self.db.execute("select name, length from notes").fetchall()
+        return self.replica.node, self.digest()[0], self.db.execute("select name, length from notes").fetchall()
 
 
 @pytest.mark.long

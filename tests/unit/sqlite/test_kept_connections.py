@@ -6,9 +6,7 @@ from contextlib import suppress
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.sqlite import RecordedSQLiteEngine
 from tests.support.sqlite_clusters import (
-    Scripted,
     _engines_in_virtual_time,  # noqa: F401
     command,
     in_virtual_time,
@@ -19,14 +17,10 @@ from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
 
-class Recorded(Scripted, RecordedSQLiteEngine):
-    pass
-
-
-@pytest.mark.parametrize("engine", [Scripted, Recorded])
+@pytest.mark.parametrize("entry_format", [15, 16])
 @pytest.mark.parametrize("is_from_a_query", [False, True])
 @in_virtual_time
-async def test_kept_connection_reads_and_writes_the_shard_of_the_running_handler(engine, is_from_a_query):
+async def test_kept_connection_reads_and_writes_the_shard_of_the_running_handler(entry_format, is_from_a_query):
     kept = []
 
     def write(engine):
@@ -53,7 +47,7 @@ async def test_kept_connection_reads_and_writes_the_shard_of_the_running_handler
 @in_virtual_time
 async def test_kept_cursor_is_refused_in_a_handler_with_another_connection():
     kept = []
-    async with running(Recorded) as (_, db):
+    async with running() as (_, db):
         await db.call(command(lambda engine: kept.append(engine.db.cursor())))
         await db.call(command(lambda _: kept[0].execute("insert into t values (1)").rowcount))
 
@@ -69,7 +63,7 @@ async def test_factories_of_a_kept_connection_apply_to_the_running_handler_alone
         kept[0].row_factory, kept[0].text_factory = sqlite3.Row, bytes
         return dict(kept[0].execute("select 'ab' as v").fetchone())
 
-    async with running(Recorded) as (_, db):
+    async with running() as (_, db):
         await db.call(command(lambda engine: kept.append(engine.db)))
 
         assert await db.query(query(read)) == {"v": b"ab"}

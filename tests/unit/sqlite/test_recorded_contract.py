@@ -104,8 +104,8 @@ def test_check_accepts_random_values_and_clocks_in_handlers():
 @pytest.mark.parametrize(
     ("engine", "mistake"),
     [
-        (WithRandomFunction, "a replay differs from its handler"),
-        (WithStateOnSelf, "a replay differs from its handler"),
+        (WithRandomFunction, "has given two results"),
+        (WithStateOnSelf, "fill self.times"),
         (WithFunctionInPruning, "keep a split from ending: .*each replica would call owns"),
         (WithoutPruning, "`prune` keeps another shard's data"),
     ],

@@ -1,7 +1,6 @@
 """Any deploy may change the handlers of an SQLiteEngine. A failed replay has a remedy."""
 
 import asyncio
-import re
 from itertools import count
 
 import pytest
@@ -19,10 +18,12 @@ from tests.support.sqlite_recorded import NAMES, Accounts, Balance, Pay, account
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
+REPAIR_SECONDS = 10  # of virtual time
+
 with_and_without_shards = pytest.mark.parametrize("shards", [None, 1])
 
 
-@pytest.mark.promise("With `RecordedSQLiteEngine`, no change of a handler")
+@pytest.mark.promise("With `SQLiteEngine`, no change of a handler")
 @in_virtual_time
 async def test_changed_handler_acts_only_while_its_node_leads_and_a_new_node_gets_the_same_rows():
     async with deployment() as it:
@@ -163,35 +164,30 @@ def with_function(function, **members):
 
 @with_and_without_shards
 @in_virtual_time
-async def test_replica_that_lacks_a_function_names_the_statement_without_its_values_and_is_healed_by_it(shards):
+async def test_replica_that_lacks_a_function_names_the_statement_without_its_values_and_gets_its_rows(shards, caplog):
     async with deployment(with_function(str.upper), shards=shards) as it:
         await it.deploy(Accounts, "n3")
+        await it.lead("n1")
         await it.db.call(command("""insert into t /* 4711 */ values (f('sec' || "ret") || 4711)"""), key="a")
-        await until(it.halts)
+        await until(lambda: "fails here (no such function: f): insert into t values (f(? || ?) || ?)" in caplog.text)
+        await asyncio.sleep(REPAIR_SECONDS)
 
-        [halt] = it.halts()
-        assert "fails here (no such function: f): insert into t values (f(? || ?) || ?). No edit" in halt
-
-        await it.deploy(it.first, "n3")
         assert (await it.rows("t"), it.halts()) == ([("SECRET4711",)], [])
 
 
 @with_and_without_shards
 @in_virtual_time
-async def test_entry_that_halts_all_replicas_is_skipped_by_its_name_and_nothing_else_is_lost(shards):
-    """The function is declared deterministic by mistake, and raises from its second call on."""
+async def test_entry_that_no_replica_can_replay_is_skipped_and_nothing_else_is_lost(shards):
+    """The function is declared deterministic by mistake, and raises once the leader has tried and replayed it."""
     calls = count()
-    async with deployment(with_function(lambda value: value if next(calls) == 0 else 1 / 0), shards=shards) as it:
+    async with deployment(with_function(lambda value: value if next(calls) < 2 else 1 / 0), shards=shards) as it:
         await it.db.call(Pay("a"))
         with pytest.raises(aegis.AegisError):
             await it.db.call(command("insert into t values (f(1))"), key="a", timeout=2)
-        await until(lambda: len(it.halts()) == 3)
-        [name] = {re.search(r"add '(\S+)' to skipped_entries", each)[1] for each in it.halts()}
 
-        it.first = accounts(skipped_entries=[name])
-        await it.deploy(it.first)
-        await it.db.call(Pay("a"))
+        await it.db.call(Pay("a"), timeout=60)
         await it.cluster.add_node()
+        await asyncio.sleep(REPAIR_SECONDS)
 
         assert (len(await it.rows()), await it.rows("t"), it.halts()) == (2, [], [])
 
