@@ -51,7 +51,7 @@ class Replicas:
         """Call `function` in one command, and replay that on both engines, as nodes do."""
         with self.leader.dry_run():
             _, changes = self.leader._aegis_record(partial(self._handler, Run(function)))
-        expected = self.leader.states
+        expected = self.leader.states[: len(self.leader.states) // 2]  # the leader has also replayed it once
         for engine in self.leader, self.follower:
             engine.states = []
             engine.begin()

@@ -37,7 +37,7 @@ async def test_kept_connection_reads_and_writes_the_shard_of_the_running_handler
     def keep(engine):
         kept.append(engine.db)
 
-    async with running(engine, shards=2) as (_, db):
+    async with running(shards=2, format_highest=entry_format) as (_, db):
         await (db.query_all(query(keep)) if is_from_a_query else db.call_all(command(keep)))
         written = await db.call_all(command(write))
 
