@@ -1,6 +1,7 @@
 """Two engines without a node: one records each command, and the other only replays it."""
 
 import datetime
+from collections import UserList
 from functools import partial
 
 from aegis_replication._server.storage_engines.declarations import checked_handlers
@@ -20,7 +21,7 @@ class Replica(SQLAlchemyEngine):
 
     def __init__(self, directory):
         super().__init__()
-        self.states, self.now = [], datetime.datetime(2025, 1, 1, tzinfo=datetime.UTC)
+        self.states, self.now = UserList(), datetime.datetime(2025, 1, 1, tzinfo=datetime.UTC)
         directory.mkdir()
         self.open(directory)
 
@@ -53,14 +54,14 @@ class Replicas:
             _, changes = self.leader._aegis_record(partial(self._handler, Run(function)))
         expected = self.leader.states[: len(self.leader.states) // 2]  # the leader has also replayed it once
         for engine in self.leader, self.follower:
-            engine.states = []
+            engine.states = UserList()  # a handler may not fill a plain list
             engine.begin()
             engine._aegis_replay(changes)
             engine.commit()
         self.commands += 1
         if not (expected and expected == self.leader.states == self.follower.states):
             self.unequal.append(name)
-        self.leader.states = []
+        self.leader.states = UserList()
 
     def close(self):
         self.leader.close()
