@@ -3,27 +3,25 @@
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 
-COMPUTED = """select round(?1, 2), printf('%.2f', ?1), cast(?1 / 3 as text),
-    (select sum(column1) from (values (?1), (0.1), (1e16), (-1e16)))"""
 
-
-class Price(Command[None], frozen=True, tag=1):
+class Price(Command[tuple[str, float, str]], frozen=True, tag=1):
     name: ShardKey[str]
     amount: float
 
 
-class Compute(Query[list], frozen=True, tag=2):
-    amount: float
+class Count(Query[int], frozen=True, tag=2):
+    pass
 
 
 class Prices(SQLiteEngine):
     kind = "prices"
-    schema = "create table prices (name, rounded, printed, third, total)"
+    schema = "create table prices (name text primary key, rounded real, third text)"
 
     @handles(Price)
     def price(self, command):
-        self.db.execute(f"insert into prices select ?2, * from ({COMPUTED})", [command.amount, command.name])
+        insert = "insert into prices values (?1, round(?2, 2), ?2 / 3) returning *"
+        return self.db.execute(insert, [command.name, command.amount]).fetchone()
 
-    @handles(Compute)
-    def compute(self, query):
-        return self.db.execute(COMPUTED, [query.amount]).fetchone()
+    @handles(Count)
+    def count(self, query):
+        return self.db.execute("select count(*) from prices").fetchone()[0]

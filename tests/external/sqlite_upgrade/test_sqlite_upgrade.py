@@ -1,10 +1,13 @@
-"""An upgrade of SQLite leaves all replicas equal, with two real versions."""
+"""A rolling upgrade between two real versions of SQLite, under writes, leaves the acknowledged rows on all replicas."""
 
 import asyncio
 import os
 import subprocess
 import sys
+import time
+from itertools import count
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -12,75 +15,92 @@ import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.shard.catalog import Sharding
 from tests.external.sqlite_upgrade import prices
-from tests.external.sqlite_upgrade.prices import Compute, Price
+from tests.external.sqlite_upgrade.prices import Price
 from tests.support.sqlite_clusters import tables_in
 from tests.support.waiting import HUNG_SECONDS
 
 NEWER = {"LD_PRELOAD": str(Path(__file__).parents[3] / "build/sqlite/lib/libsqlite3.so")}  # from the Makefile
-ROWS = 1000
+WRITERS, WRITES_PER_STEP = 4, 12
 
 
-def version_with(environment):
-    program = [sys.executable, "-c", "import sqlite3; print(sqlite3.sqlite_version)"]
-    return subprocess.check_output(program, env=os.environ | environment, text=True).strip()
+def computed_with(environment):
+    select = "sqlite3.connect('').execute('select round(2.675, 2), cast(2.675 / 3 as text)').fetchone()"
+    program = [sys.executable, "-c", f"import sqlite3; print({select})"]
+    return subprocess.check_output(program, env=os.environ | environment, text=True)
 
 
-def run_aegis(cluster, *words):
-    program = [sys.executable, "-m", "aegis_replication", *words, "--endpoints", cluster.endpoints]
-    done = subprocess.run(program, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+def restart_upgraded(cluster, name, *, is_killed):
+    """Restart a node with the newer SQLite, and wait until it has applied what was committed by then."""
+    node = cluster.nodes[name]
+    node.kill() if is_killed else node.terminate()
+    node.environment |= NEWER
+    node.start()
+    deadline, ends = time.monotonic() + HUNG_SECONDS, {}
+    while True:
+        assert time.monotonic() < deadline, node.log_tail(20)
+        groups = report.groups if (report := cluster.reports([name]).get(name)) else {}
+        if groups and all(each.leader for each in groups.values()):
+            ends = ends or {group: each.last_index for group, each in groups.items()}
+            if all(each.applied_index >= ends.get(group, 0) for group, each in groups.items()):
+                return
+        time.sleep(0.05)
 
 
-def write_prices(cluster, first):
-    """Write rows, and return what the nodes' SQLite computes for one amount."""
+async def upgrade_under_writes(cluster, random, *, is_killed):
+    """Return the rows that were acknowledged."""
+    rows, numbers, done = [], count(), asyncio.Event()
 
     async def write():
-        async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db:
-            await asyncio.gather(
-                *(db.call(Price(str(each), each / 100 + 0.005)) for each in range(first, first + ROWS))
-            )
-            return await db.query_all(Compute(2.675))
+        while not done.is_set():
+            number = next(numbers)
+            rows.append(await db.call(Price(str(number), number / 100 + 0.005)))
+            await asyncio.sleep(0.02)
 
-    return asyncio.run(write())
+    async def let_write():
+        enough = len(rows) + WRITES_PER_STEP
+        while len(rows) < enough:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db, asyncio.TaskGroup() as writers:
+        for _ in range(WRITERS):
+            writers.create_task(write())
+        names = random.sample([*cluster.nodes], len(cluster.nodes))
+        if random.random() < 0.5:  # the hardest order
+            names.sort(key=cluster.wait_leader().__eq__)
+        for name in names:
+            await let_write()
+            await asyncio.to_thread(restart_upgraded, cluster, name, is_killed=is_killed)
+        await let_write()
+        done.set()
+    return rows
 
 
-def read_prices(directory, group):
-    """Return the rows of one replica in the directory of a stopped node."""
-    return tuple(tables_in(directory / f"machines/{group}/engine-state/engine.db")["prices"])
-
-
-@pytest.mark.parametrize("shards", [None, 4])
-def test_node_that_joins_after_an_upgrade_has_the_same_rows(shards, tmp_path, request):
-    old, new = version_with({}), version_with(NEWER)
-    options = "--state-machine", f"{prices.__name__}:Prices"
-    cluster = LocalProcesses(tmp_path, options=options, sharding=shards and Sharding(shard_count=shards))
+@pytest.mark.parametrize(
+    "seed", [0, 3, *(pytest.param(each, marks=pytest.mark.extended) for each in (1, 2, *range(4, 20)))]
+)
+def test_all_replicas_have_the_acknowledged_rows_after_an_upgrade_and_a_join(seed, tmp_path, request):
+    if computed_with({}) == computed_with(NEWER):
+        pytest.skip("both versions of SQLite compute the same values: use a Python with a version before 3.43")
+    is_killed, sharding = seed % 2 == 1, Sharding(shard_count=4) if seed % 5 == 0 else None
+    cluster = LocalProcesses(tmp_path, options=("--state-machine", f"{prices.__name__}:Prices"), sharding=sharding)
     request.addfinalizer(cluster.kill_all)
     cluster.start_and_wait()
-    computed = write_prices(cluster, 0)
-    cluster.wait_caught_up()
 
-    run_aegis(cluster, "snapshot", "take")
-    notes = []
-    for name, node in cluster.nodes.items():
-        node.terminate()
-        node.environment |= NEWER
-        cluster.start_and_wait()
-        cluster.wait_answering(name)
-        cluster.wait_caught_up()
-        notes.append(new in run_aegis(cluster, "status"))
-    if write_prices(cluster, ROWS) == computed:
-        pytest.skip(f"SQLite {old} and {new} compute the same values: use a Python with a version before 3.43")
+    rows = asyncio.run(upgrade_under_writes(cluster, Random(seed), is_killed=is_killed))
     cluster.add("n4").start()
     cluster.wait_answering("n4")
     # The placements say which files to read: a replica that has moved away is deleted only some time after the move.
-    holders = {row.id: row.voters for row in cluster.wait_at_rest().shards} if shards else {1: [*cluster.nodes]}
+    holders = {row.id: row.voters for row in cluster.wait_at_rest().shards} if sharding else {1: [*cluster.nodes]}
     cluster.wait_caught_up()
     for node in cluster.nodes.values():
         node.terminate()
 
-    copies = [[read_prices(tmp_path / name, group) for name in names] for group, names in holders.items()]
     assert any("n4" in names for names in holders.values())
-    assert sum(len(rows) for each in copies for rows in each) == 2 * ROWS * (3 if shards else 4)
-    assert all(len({*each}) == 1 for each in copies)
-    assert notes == [True, True, False]
+    stored = []
+    for group, names in holders.items():
+        first, *others = (tables_in(tmp_path / name / f"machines/{group}/engine-state/engine.db") for name in names)
+        assert others == [first] * len(others)
+        stored += first["prices"]
+    assert sorted(stored) == sorted(rows)
+    assert any("write other rows here" in node.log_path.read_text() for node in cluster.nodes.values())
+    assert not [*tmp_path.glob("*/machines/outvoted/*")]

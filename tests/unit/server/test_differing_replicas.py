@@ -283,7 +283,7 @@ def _nothing_upgraded():
 
 async def upgrade(cluster, *nodes):
     for node in nodes:
-        if cluster.nodes[node].is_running:
+        if node in cluster.nodes:
             await cluster.kill(node)
     upgraded.update(nodes)
     for node in nodes:
@@ -323,18 +323,17 @@ async def test_a_member_with_a_shorter_log_lends_the_only_state_that_has_an_entr
         assert await db.query(ROWS, timeout=20) == [["right"], ["old 1"]]
 
 
-async def leave_an_unapplied_entry(cluster, db, monkeypatch):
-    """Kill and upgrade all nodes while their logs end with a write that none has applied. Return the pending call."""
-    await fill(cluster, db)
-    replicas = [node.replica() for node in cluster.nodes.values()]
+async def leave_an_unapplied_entry(cluster, db, monkeypatch, number=1, names=None):
+    """Kill and upgrade nodes while their logs end with a write that none has applied. Return the pending call."""
+    names = names or [*cluster.nodes]
+    replicas = [cluster.nodes[name].replica() for name in names]
     ends = [each.raft.log.last_index for each in replicas]
     for replica in replicas:
-        monkeypatch.setattr(replica.commands, "apply", lambda *_: replica.commands.unapplied.clear())  # noqa: B023
         monkeypatch.setattr(replica, "_advance_machine", lambda _: None)
         monkeypatch.setattr(replica, "_has_more", lambda: False)
-    call = asyncio.ensure_future(db.call(store(1), timeout=30))
+    call = asyncio.ensure_future(db.call(store(number), timeout=30))
     await until(lambda: all(each.raft.log.durable > end for each, end in zip(replicas, ends, strict=True)))
-    await upgrade(cluster, *cluster.nodes)
+    await upgrade(cluster, *names)
     return call
 
 
@@ -342,6 +341,7 @@ async def leave_an_unapplied_entry(cluster, db, monkeypatch):
 @in_virtual_time
 async def test_an_entry_that_no_member_has_applied_or_can_reproduce_is_skipped(tmp_path, monkeypatch, size):
     async with running(Rounding, size=size, directory=tmp_path) as (cluster, db):
+        await fill(cluster, db)
         call = await leave_an_unapplied_entry(cluster, db, monkeypatch)
 
         assert await call == [["new 1"]]
@@ -349,10 +349,28 @@ async def test_an_entry_that_no_member_has_applied_or_can_reproduce_is_skipped(t
 
 
 @in_virtual_time
+async def test_an_entry_is_skipped_although_another_member_has_failed_earlier(tmp_path, monkeypatch):
+    upgraded.add("n3")
+    async with running(Rounding, size=3, directory=tmp_path) as (cluster, db):
+        await fill(cluster, db)
+        await db.transfer_leader("n1")
+        with monkeypatch.context() as patch:
+            withhold_snapshots(patch)
+            await db.call(store(1))
+            await until(lambda: is_fetching(cluster, "n3"))
+            await asyncio.sleep(0.4)
+            call = await leave_an_unapplied_entry(cluster, db, patch, 2, ["n1", "n2"])
+
+        assert await call == [["new 2"]]
+        assert await db.query(ROWS) == [["right"], ["old 1"], ["new 2"]]
+
+
+@in_virtual_time
 async def test_an_entry_from_before_a_reboot_is_not_skipped(tmp_path, monkeypatch):
     ask = lending.Lending.ask
     monkeypatch.setattr(lending.Lending, "ask", lambda self, now_ms, _, effects: ask(self, now_ms, 2.0**62, effects))
     async with running(Rounding, size=3, directory=tmp_path) as (cluster, db):
+        await fill(cluster, db)
         call = await leave_an_unapplied_entry(cluster, db, monkeypatch)
         await asyncio.sleep(10)
 

@@ -56,7 +56,7 @@ class Lending:
             return
         declined, self._declined = self._declined, {}
         is_unanimous = able == others and all(map(declined.get, others))
-        if is_unanimous and self._replacement.has_never_applied(wanted.index, booted_ms):
+        if is_unanimous and self._replacement.has_never_applied(wanted, booted_ms):
             self._replacement.withdraw(wanted.index)
         elif not others:
             self._commands.give_up()
@@ -87,7 +87,7 @@ class Lending:
         if commands.status.is_usable and replacement.verdict is None and commands.applied >= wanted.index:
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:
-            answer = StateDeclined(wanted, replacement.has_never_applied(wanted.index, booted_ms))
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted, booted_ms))
             effects.messages.append((source, self._raft.group, answer))
 
 

@@ -22,7 +22,7 @@ from aegis_replication._core.replica.effects import Effects, KeepState
 from aegis_replication._core.replica.events import StateKept
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication.errors import ChangePending, ChangeRefused
-from aegis_replication.log import Kind
+from aegis_replication.log import EntryId, Kind
 from aegis_replication.log.stored import Verdict
 
 _WITHDRAWN: Final = (
@@ -141,18 +141,20 @@ class Replacement:
         self.has_diverged = True
         self._flow.discard_state(f"it can't reproduce entry {error.index}", error.index)
 
-    def has_never_applied(self, index: LogIndex, booted_ms: float) -> bool:
-        """Return whether this replica has failed at entry `index`, and is sure that it has never applied it.
+    def has_never_applied(self, entry: EntryId, booted_ms: float) -> bool:
+        """Return whether this replica has failed at `entry` or before, and is sure that it has never applied that.
 
         A power failure can undo an engine's last commits, so the entry must be younger than the system, which started
         at the Unix time `booted_ms`. Later commands would prove that their leader has applied it, and a later
         configuration may have removed a member that has.
         """
         error, log = self._commands.divergence, self._raft.log
-        if error is None or error.index != index or index == self._withdrawn or not self._status.is_state_lost:
+        if error is None or not self._withdrawn != error.index <= entry.index or not self._status.is_state_lost:
             return False
-        is_last = all(entry.kind == Kind.NO_OP for entry in log.slice(index + 1, log.last_index + 1))
-        return is_last and log.stamp_at(index) >> 16 > booted_ms
+        if log.term_at(entry.index) != entry.term:
+            return True
+        is_last = all(each.kind == Kind.NO_OP for each in log.slice(entry.index + 1, log.last_index + 1))
+        return is_last and log.stamp_at(entry.index) >> 16 > booted_ms
 
     def withdraw(self, index: LogIndex) -> None:
         """Skip the recordings of an entry that no member has ever applied, so that no caller has had their results."""
