@@ -102,7 +102,8 @@ class ReplayingConnection(GuardedConnection):
         header, handlers = read_recording(changes)
         if not any(handlers):
             return
-        triggers, texts = self.triggers, list[str]()
+        triggers = self.triggers
+        texts: list[str] = []
         if triggers.are_on is not (header is not None):  # spares a call
             triggers.switch(on=header is not None)
         triggers.total, self._is_other_build = 0, header is not None and header.build != self._build
@@ -146,7 +147,7 @@ class ReplayingConnection(GuardedConnection):
                 self._prepare_rollback(sql)
             if len(rows) > 1:
                 _execute_many(cursor, self._mark + sql, rows)
-            elif parse(sql).verb in DEFINING_VERBS:
+            elif not self._is_bare and parse(sql).verb in DEFINING_VERBS:
                 self._define(partial(_execute_marked, self._mark), cursor, sql, rows[0])
             elif _execute(cursor, self._mark + sql, rows[0]).description:  # its first step makes all changes
                 _execute(cursor, MARK)  # unread rows of RETURNING would prevent the next savepoint
