@@ -13,6 +13,7 @@ from aegis_replication.errors import DiskFailed
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.storage import snapshots
 from aegis_replication.storage.backup_file import BackupReader
+from tests.lifecycle import engines
 from tests.support.sqlite_clusters import (
     Scripted,
     _engines_in_virtual_time,  # noqa: F401
@@ -84,6 +85,37 @@ async def test_an_outvoted_engine_keeps_its_files_and_takes_the_right_state(tmp_
         assert await db.query(ROWS) == [["right"]]
         assert kept_rows(tmp_path, node) == [[("wrong",)]]
         assert any("outvoted-1-first" in text for text in cluster.nodes[node].status_report().warnings)
+
+
+def registers_of(cluster, node):
+    return cluster.nodes[node].replica().commands.parts.own._machine.engine
+
+
+@pytest.mark.parametrize("engine", [engines.Registers, engines.DurableRegisters])
+@in_virtual_time
+async def test_the_copy_of_an_engine_has_what_it_held_in_memory(tmp_path, engine):
+    async with running(engine, size=3, directory=tmp_path) as (cluster, db):
+        await db.call(engines.Put("key", b"right"))
+        await asyncio.sleep(0.4)
+
+        registers_of(cluster, "n3").values["key"] = b"wrong"
+        await until_repaired(cluster)
+
+    (kept := engine()).open(tmp_path / "n3/machines/outvoted/outvoted-1-first")
+    assert kept.values == {"key": b"wrong"}
+
+
+@in_virtual_time
+async def test_an_engine_that_cannot_write_its_copy_is_repaired(tmp_path):
+    async with running(engines.Registers, size=3, directory=tmp_path) as (cluster, db):
+        await db.call(engines.Put("key", b"right"))
+        await asyncio.sleep(0.4)
+
+        registers_of(cluster, "n3").values["key"] = b"wrong"
+        registers_of(cluster, "n3").checkpoint = lambda directory: 1 / 0
+        await until_repaired(cluster)
+
+        assert registers_of(cluster, "n3").values == {"key": b"right"}
 
 
 @in_virtual_time
