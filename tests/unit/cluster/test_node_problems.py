@@ -45,6 +45,15 @@ def test_every_view_shows_a_problem_that_an_older_node_reports(field):
     assert _describe_problems(report) == [problem.text.removeprefix("n1: ")]
 
 
+def test_status_advises_no_removal_of_a_diverged_node():
+    group = GroupStatus(role="leader", leader="n1", voters=["n1"], states_differ="the reason")
+    report = StatusReport(node="n1", groups={"1": group})
+
+    [problem] = diagnose([SurveyedNode("n1", "", report)], None).problems
+
+    assert problem.remedies == ()
+
+
 def test_http_status_lists_each_stalled_shard():
     groups = {"0": GroupStatus(leader="n1"), "2": GroupStatus(stalled="one"), "3": GroupStatus(stalled="another")}
 
