@@ -4,6 +4,7 @@ from tests.lifecycle.controls import (
     cluster,
     coordination,
     deploys,
+    divergence,
     objects,
     programs,
     safe_defaults,
@@ -13,6 +14,6 @@ from tests.lifecycle.controls import (
 
 CONTROLS = {
     name: control
-    for module in (cluster, safe_defaults, slowness, programs, transactions, deploys, objects, coordination)
+    for module in (cluster, safe_defaults, divergence, slowness, programs, transactions, deploys, objects, coordination)
     for name, control in module.CONTROLS.items()
 }
