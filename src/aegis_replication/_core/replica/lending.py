@@ -23,7 +23,7 @@ from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.replacement import Replacement
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
-from aegis_replication.log import EntryId
+from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.log.frames import FORMAT_LENDING
 
 
@@ -34,6 +34,7 @@ class Lending:
         self._raft, self._commands, self._flow, self._replacement = raft, commands, flow, replacement
         # The members that have declined in this round, each with whether it has never applied the wanted entry.
         self._declined: dict[NodeId, bool] = {}
+        self._wanted = NOTHING  # that entry
         self._due_ms = -inf
 
     def ask(self, now_ms: float, booted_ms: float, effects: Effects) -> None:
@@ -46,6 +47,8 @@ class Lending:
             return
         self._due_ms = now_ms + 2 * raft.config.heartbeat_interval_ms
         wanted, others = raft.repair.wanted_state, sorted(raft.configurations.members - {raft.node})
+        if wanted != self._wanted:
+            self._wanted, self._declined = wanted, {}
         told = raft.peer_infos
         able = [node for node in others if node in told and told[node].format_highest >= FORMAT_LENDING]
         untried = [node for node in able if node not in self._declined]
@@ -76,7 +79,7 @@ class Lending:
             return
         elif isinstance(message, InstallSnapshot):
             internal.on_chunk_lent(raft, source, message)
-        elif message.entry == raft.repair.wanted_state:
+        elif message.entry == self._wanted:
             self._declined[source], self._due_ms = message.has_never_applied, -inf
 
     def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, booted_ms: float, effects: Effects) -> None:
