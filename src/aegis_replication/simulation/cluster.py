@@ -26,6 +26,7 @@ from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvalidArgument, InvariantBroken, OutcomeUnknown, Unavailable
 from aegis_replication.log import FORMAT_HIGHEST, EntryId
 from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.simulation.checkers.altered_states import ALTERED_KEY
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
@@ -39,7 +40,7 @@ from aegis_replication.simulation.host import (
     running,
 )
 from aegis_replication.simulation.network import CALM, Network, Weather
-from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
+from aegis_replication.simulation.operator import FIRST_OPERATOR, Operator, OperatorRequest, Task
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending, put_request, read_request, swap_request
@@ -242,11 +243,11 @@ class Cluster:
         self.watch.forget(node)
         self.trace.note(node, "has an empty disk")
 
-    def alter_state(self, node: NodeId, group: GroupId = GROUP) -> None:
-        """Change the state of one replica without a command. Its answers are no longer checked."""
-        self.watch.machines[group].altered.add(node)
-        machine = self._host(node).replica(group).machine
-        machine.inner.inner.handlers[commands.Put](commands.Put(b"altered", b""))  # type: ignore[attr-defined]
+    def alter_state(self, node: NodeId, group: GroupId = GROUP, *, like: NodeId | None = None) -> None:
+        """Add a key to the state of one replica without a command: its own way, or as for the node `like`."""
+        replica, checker = self._host(node).replica(group), self.watch.expect_altered_states(group)
+        replica.machine.inner.inner.store.put(ALTERED_KEY, ((like or node).encode(), 1))  # type: ignore[attr-defined]
+        checker.on_turn(node, replica)
         self.trace.note(node, "has another state than it should")
 
     def retire(self, node: NodeId) -> None:
@@ -259,7 +260,7 @@ class Cluster:
     def add_operator(self, group: GroupId | None = None) -> Operator:
         """Add an operator that can request membership changes of `group`, by default the home group."""
         group = min(self._groups) if group is None else group
-        index = 900 + len(self.operators)
+        index = FIRST_OPERATOR + len(self.operators)
         operator = self.operators[index] = Operator(index, group, self.clock, lambda: self.nodes, self._send)
         return operator
 

@@ -15,6 +15,7 @@ from aegis_replication.simulation.clock import Clock
 
 ATTEMPT_MS = 400.0
 TIMEOUT_MS = 3_000.0
+FIRST_OPERATOR = 900  # the number of its connection. Those of clients are lower
 
 _NON_RETRYABLE_STATUSES = frozenset((wire.INVALID, wire.SESSION_EXPIRED, wire.NOT_AN_INTEGER, wire.FAILED))
 

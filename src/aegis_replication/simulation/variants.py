@@ -17,6 +17,11 @@ from aegis_replication.simulation.faults.wrong_data import (
 from aegis_replication.simulation.network import CALM, Weather
 from aegis_replication.simulation.plan import FREEING, Plan, TornWrites
 
+_BESIDE_ALTERED_STATES: Final = (
+    *("crash", "kill", "crash_all", "crash_in_call", "crash_loop", "pause", "slow_disk", "full_disk", "client_crash"),
+    *("partition", "isolate", "one_way", "ring", "flap", "slow_link", "storm"),
+)
+
 
 class Variant(NamedTuple):
     """A change to a run's plan, optionally with a scripted fault."""
@@ -28,9 +33,10 @@ class Variant(NamedTuple):
     adjust: Callable[[Plan, Random], Plan]
     # Starts the scripted fault. May return a function to call after the cluster has recovered.
     script: Callable[[Cluster], Callable[[], None] | None] = lambda _: None
-    accepts_machine: bool = True  # False: only works on the in-memory key-value machine
+    accepts_machine: bool = True  # False: only works on the key-value machine
     stacks: bool = False  # whether a seed may draw the variant on top of an earlier one
     counted: tuple[str, ...] = ()  # its own faults, for the report
+    reads_elsewhere: float = 0.0  # the share of reads that any replica may answer
 
 
 def draw_variant(seed: int, plan: Plan, *, has_user_machine: bool) -> tuple[Variant | None, Plan]:
@@ -143,9 +149,17 @@ def _foreign_data_plan(plan: Plan, random: Random) -> Plan:
 
 
 def _state_corruption_plan(plan: Plan, random: Random) -> Plan:
-    """Return a plan in which states are compared often, and the node to be altered never leads."""
-    plan = _plan_without_faults(plan, random)
-    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=COMPARE_INTERVAL_MS)
+    """Return a plan in which states are compared often, and no disk loses what it has flushed."""
+    return replace(
+        plan,
+        nodes=random.choice((2, 3, 3, 3, 4, 5)),
+        groups=1,
+        duration_ms=4_000.0,
+        gap_ms=random.choice((150.0, 400.0, 1_000.0)),
+        kinds=(*(kind for kind in plan.kinds if kind in _BESIDE_ALTERED_STATES), "restart"),
+        may_upgrade=False,
+        compare_every_ms=COMPARE_INTERVAL_MS,
+    )
 
 
 def _last_page_plan(plan: Plan, random: Random) -> Plan:
@@ -153,6 +167,18 @@ def _last_page_plan(plan: Plan, random: Random) -> Plan:
     plan = replace(_plan_without_faults(plan, random), may_upgrade=False, segment_bytes=16 * 1024, weather=CALM)
     return replace(plan, nodes=random.choice((1, 3)), pause_ms=random.choice((15.0, 60.0, 300.0)))
 
+
+ALTERED_STATE: Final = Variant(
+    "altered-state",
+    "the states of replicas change without a command",
+    "altered",
+    0.06,
+    _state_corruption_plan,
+    script=lambda cluster: StateCorruption(cluster, cluster.clock.random("altered state")).begin(),
+    accepts_machine=False,
+    counted=("copy_chosen", "wrong_state_won"),
+    reads_elsewhere=0.3,
+)
 
 VARIANTS: Final = (
     Variant("torn-writes", "power failures lose the start of a write", "beginnings", 0.2, _torn_writes_plan),
@@ -176,15 +202,7 @@ VARIANTS: Final = (
         script=lambda cluster: ForeignData(cluster, cluster.clock.random("foreign data")).begin(),
     ),
     Variant("older-copies", "a follower restarts from an old disk image", "older copies", 0.06, _disk_rollback_plan),
-    Variant(
-        "altered-state",
-        "a replica's state changes without a command",
-        "altered",
-        0.06,
-        _state_corruption_plan,
-        script=lambda cluster: StateCorruption(cluster, cluster.clock.random("altered state")).begin(),
-        accepts_machine=False,
-    ),
+    ALTERED_STATE,
     Variant("flush-modes", "the flush mode changes while segments are recycled", "flushes", 0.15, _flush_modes),
     Variant(
         "last-page",

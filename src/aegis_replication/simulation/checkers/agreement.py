@@ -18,6 +18,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.replica.effects import RoleChanged
+from aegis_replication._core.replica.lending import is_about_lending
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import NOTHING, Entry, EntryId, LogWrite
@@ -76,7 +77,7 @@ class AgreementChecker:
         pre = isinstance(message, _VOTING) and message.pre
         if isinstance(message, EntryFound):
             self.on_entry_found(node, message.entry)
-        elif not pre and not isinstance(message, _WITHOUT_CURRENT_TERM):
+        elif not pre and not isinstance(message, _WITHOUT_CURRENT_TERM) and not is_about_lending(message):
             spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:
                 raise self._broken(

@@ -168,7 +168,8 @@ def _describe_difference(expected: DurableModel, recovered: RecoveredGroup) -> s
     """Describe how `recovered` differs from `expected`, or return None if it matches."""
     held = expected.hard_state
     # A received snapshot can be durable before the write of its sender's term. Startup then adopts the snapshot's term.
-    adopted = HardState(expected.named.term, None, held.origin) if held.term < expected.named.term else held
+    term = expected.named.term
+    adopted = HardState(term, None, held.origin, held.verdict) if held.term < term else held
     if recovered.hard_state not in (held, adopted):
         return f"term and vote are {recovered.hard_state}, were {held}"
     base = recovered.base.index

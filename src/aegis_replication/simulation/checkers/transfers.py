@@ -18,6 +18,7 @@ class TransferChecker:
         # Of each transfer after the last turn: the term, the transfer, and the log's last index and size.
         self._running: dict[tuple[GroupId, NodeId], tuple[Term, Any, LogIndex, int]] = {}
         self._failed: set[tuple[GroupId, NodeId]] = set()  # those that couldn't read a chunk, until they end
+        self._lent: dict[tuple[GroupId, NodeId], Any] = {}  # the last that began without a leader, and so kept no log
 
     def on_chunk_read(self, event: ChunkRead) -> None:
         """Check that only damage makes a state unreadable, and note a transfer that has to begin anew."""
@@ -34,13 +35,15 @@ class TransferChecker:
         if is_idle and not [each for each in replicas.values() if each.sending.transfers]:
             return  # as after nearly every turn
         for key, seen in before.items():
-            if key[0] in replicas and key not in self._failed and not self._host.disk.is_damaged:
+            is_excused = key in self._failed or self._lent.get(key) is seen[1] or self._host.disk.is_damaged
+            if key[0] in replicas and not is_excused:
                 self._check_log(replicas[key[0]], key[1], *seen)
         self._running = {
             (group, target): (each.raft.term, transfer, each.raft.log.last_index, each.raft.log.held_bytes)
             for group, each in replicas.items()
             for target, transfer in each.sending.transfers.items()
         }
+        self._lent |= {key: seen[1] for key, seen in self._running.items() if not replicas[key[0]].raft.is_leader}
         self._failed &= self._running.keys()
         for group, target in {*self._work.frozen, *self._work.files} - self._running.keys():
             if not self._host.engine.has_more:

@@ -5,17 +5,18 @@ from typing import Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import AddLearner, Remove
-from aegis_replication._core.replica.comparison import StateComparison
-from aegis_replication.errors import InvariantBroken
+from aegis_replication._core.protocol.admin import ChooseCopy
+from aegis_replication.errors import InvariantBroken, Unavailable
+from aegis_replication.log.stored import Verdict
+from aegis_replication.simulation.checkers.altered_states import RIGHT
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.faults.injector import Injector
-from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.host import Host, describe_hosts, running
 
 FAULT_COUNTERS: Final = ("majority_unmounted", "unmounted_alone", "foreign_data", "older_copy", "state_altered")
 COMPARE_INTERVAL_MS: Final = 100.0
-_CHECK_INTERVAL_MS: Final = 10.0 * COMPARE_INTERVAL_MS + 500.0
-DETECTION_CHECKS_MAX: Final = 4
-"""How often to look for the report of a divergence. Each lost message delays it by a comparison's timeout."""
+_CHOICE_INTERVAL_MS: Final = 1_500.0
+_REPAIR_MS: Final = 20_000.0
 
 
 class MountFaults(Injector):
@@ -172,51 +173,80 @@ class ForeignData(Injector):
 
 
 class StateCorruption(Injector):
-    """Corrupts the state of node "a", waits for the divergence to be reported, then wipes and re-adds the node."""
+    """Alters the state of one member, of so many that no majority agrees, or of a majority in the same way.
 
-    _is_repaired = False
+    The group must repair itself. Its operator only chooses a copy where the manual asks for that.
+    """
 
     def begin(self) -> Callable[[], None]:
-        """Schedule the corruption for a time when another node leads. Return the function that waits for the repair."""
-        self._cluster.clock.after(self._random.uniform(200.0, 2_000.0), self._corrupt_state)
+        """Schedule the fault, in some runs with a learner. Return the function that waits for the repair."""
+        cluster = self._cluster
+        self._checker = cluster.watch.expect_altered_states(GROUP)
+        if self._random.random() < 0.25:
+            cluster.clock.after(self._random.uniform(10.0, 200.0), self._add_learner)
+        self._later(self._random.uniform(400.0, 2_000.0), self._alter_states)
+        cluster.clock.after(_CHOICE_INTERVAL_MS, self._choose_if_needed)
         return self._wait_repaired
 
-    def _corrupt_state(self) -> None:
+    def _add_learner(self) -> None:
         cluster = self._cluster
-        host = cluster.hosts["a"]
-        if host.leads or not host.is_up:
-            self.begin()
+        if all(host.engine.origin for host in cluster.hosts.values()):
+            host = cluster.add_node()
+            self._request(AddLearner(host.node, host.peer_info.peer_address), must=True)
+        else:  # the bootstrap would wait for the new node
+            self._later(50.0, self._add_learner)
+
+    def _alter_states(self) -> None:
+        cluster, random = self._cluster, self._random
+        usable = [host.node for host in running(cluster.hosts) if host.replica(GROUP).commands.status.is_usable]
+        size, chance = len(cluster.nodes), random.random()
+        is_alike = chance < 0.15 and size > 2
+        count = size // 2 + 1 if is_alike else (size + 1) // 2 if chance < 0.5 else 1
+        usable = [node for node in usable if cluster.hosts[node].replica(GROUP).applied]
+        if len(usable) < count:
+            self._later(50.0, self._alter_states)
             return
-        cluster.alter_state(host.node)
-        cluster.clock.after(_CHECK_INTERVAL_MS, self._check_divergence_reported, host, DETECTION_CHECKS_MAX)
+        victims = random.sample(usable, count)
+        for node in victims:
+            cluster.alter_state(node, like=victims[0] if is_alike else None)
+            cluster.faults["state_altered"] += 1
 
-    def _check_divergence_reported(self, host: Host, checks_left: int) -> None:
-        """Check that every node reports `host`, and only `host`, as divergent. Then start the repair."""
-        for other in self._cluster.hosts.values():
-            if list(_comparison(other).differing) != [host.node]:
-                if checks_left > 1:
-                    check = self._check_divergence_reported
-                    self._cluster.clock.after(_CHECK_INTERVAL_MS, check, host, checks_left - 1)
-                    return
-                named = ", ".join(_comparison(other).differing) or "nobody"
-                raise InvariantBroken("a difference is noticed", f"{host.node} was altered, {other.node} names {named}")
-        self._cluster.faults["state_altered"] += 1
-        self._request(Remove(host.node), lambda *_: self._wipe_and_rejoin(host.node), must=True)
-
-    def _wipe_and_rejoin(self, node: NodeId) -> None:
-        cluster = self._cluster
-        cluster.wipe(node)
-        cluster.start(node)
-        request = AddLearner(node, cluster.hosts[node].peer_info.peer_address, promote=True)
-        self._request(request, lambda *_: setattr(self, "_is_repaired", True), must=True)
+    def _choose_if_needed(self) -> None:
+        """Choose a right copy if no majority agrees, or if a replica has fetched a state that is outvoted too."""
+        cluster, checker = self._cluster, self._checker
+        cluster.clock.after(_CHOICE_INTERVAL_MS, self._choose_if_needed)
+        if not self._is_operator_idle or (leader := cluster.current_leader(GROUP)) is None:
+            return
+        replica = cluster.hosts[leader].replica(GROUP)
+        members, verdicts = replica.raft.configuration.members, [*map(_verdict, running(cluster.hosts))]
+        has_fetched_in_vain = checker.has_spread and any(each and each.is_replaced for each in verdicts)
+        is_disputed = replica.comparison.differing and len({*checker.marks.values()}) > 1
+        if is_disputed and (has_fetched_in_vain or not checker.has_majority(members)):
+            chosen = min(replica.raft.configuration.voters, key=lambda node: checker.marks.get(node, RIGHT))
+            checker.has_choice = True
+            cluster.faults["copy_chosen"] += 1
+            self._request(ChooseCopy(chosen, self._random.getrandbits(32) + 1))
 
     def _wait_repaired(self) -> None:
-        """Wait until the node is re-added and no node reports a divergence."""
-        hosts = self._cluster.hosts.values()
-        self._cluster.wait_until(
-            lambda: self._is_repaired and not any(_comparison(host).differing for host in hosts), "state that is mended"
-        )
+        """Wait until all states are equal, and no alarm is left. They must be right unless a wrong one has spread."""
+        cluster, marks = self._cluster, self._checker.marks
+        self._is_stopped = True
+
+        def is_repaired() -> bool:
+            hosts = cluster.hosts.values()
+            is_calm = not any(_verdict(host) or host.replica(GROUP).comparison.differing for host in hosts)
+            return is_calm and len({*marks.values()}) == 1 and self._is_operator_idle
+
+        try:
+            cluster.wait_until(is_repaired, "repair of all states", within_ms=_REPAIR_MS)
+        except Unavailable:
+            verdicts = {node: _verdict(host) for node, host in cluster.hosts.items()}
+            detail = f"{describe_hosts(cluster.hosts, _REPAIR_MS)}\n  marks: {marks}\n  verdicts: {verdicts}"
+            raise InvariantBroken("liveness", detail) from None
+        cluster.faults["wrong_state_won"] += any(marks.values())
+        if any(marks.values()) and not self._checker.may_end_wrong:
+            raise InvariantBroken("the right state prevails", f"the marks are {marks}")
 
 
-def _comparison(host: Host) -> StateComparison:
-    return host.replica(GROUP).comparison
+def _verdict(host: Host) -> Verdict | None:
+    return host.replica(GROUP).replacement.verdict
