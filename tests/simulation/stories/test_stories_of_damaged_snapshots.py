@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.replica.lending import Lending
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.faults.bit_rot import BitRot
@@ -84,8 +85,9 @@ def test_missing_snapshot_is_repaired_like_damaged_one() -> None:
 
 
 @pytest.mark.long
-def test_node_awaiting_snapshot_repair_still_helps_form_majority() -> None:
+def test_node_awaiting_snapshot_repair_still_helps_form_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     """The third node is down, and the leader's own snapshot may be older than the damaged one."""
+    monkeypatch.setattr(Lending, "ask", lambda *_: None)  # or the node might have a state before the election
     cluster = at_work(seed=3)
     leader = cluster.leader()
     node, away = (each for each in cluster.nodes if each != leader)

@@ -212,7 +212,7 @@ class StateCorruption(Injector):
             cluster.faults["state_altered"] += 1
 
     def _choose_if_needed(self) -> None:
-        """Choose a right copy if no majority agrees, or if a replica has fetched a state that is outvoted too."""
+        """Choose a right copy if no majority agrees, a fetched state is outvoted too, or the chosen node follows."""
         cluster, checker = self._cluster, self._checker
         cluster.clock.after(_CHOICE_INTERVAL_MS, self._choose_if_needed)
         if not self._is_operator_idle or (leader := cluster.current_leader(GROUP)) is None:
@@ -221,7 +221,8 @@ class StateCorruption(Injector):
         members, verdicts = replica.raft.configuration.members, [*map(_verdict, running(cluster.hosts))]
         has_fetched_in_vain = checker.has_spread and any(each and each.is_replaced for each in verdicts)
         is_disputed = replica.comparison.differing and len({*checker.marks.values()}) > 1
-        if is_disputed and (has_fetched_in_vain or not checker.has_majority(members)):
+        is_interrupted = replica.comparison._choice is not None and not replica.comparison.is_chosen
+        if is_disputed and (has_fetched_in_vain or is_interrupted or not checker.has_majority(members)):
             chosen = min(replica.raft.configuration.voters, key=lambda node: checker.marks.get(node, RIGHT))
             checker.has_choice = True
             cluster.faults["copy_chosen"] += 1
