@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any
 
 
@@ -11,6 +12,7 @@ class EmptyContainers:
     def __init__(self) -> None:
         self.by_name: dict[str, Any] = {}
         self._caches: set[str] = set()  # that a handler has filled. Another handler may do so right now
+        self._running: set[int] = set()  # the threads of the guarded handlers
 
     def note(self, name: str, value: object) -> None:
         """Note the new value of an attribute."""
@@ -21,14 +23,19 @@ class EmptyContainers:
 
     def guard(self, serve: Callable[..., Any], *arguments: Any) -> Any:
         """Return the result of `serve`. If it fills a container, empty that again, and raise RuntimeError."""
+        if not self._running:  # any content is then from other code, such as `check`, which may have been blamed
+            self._caches.clear()
+        self._running.add(thread := get_ident())
         empty = [(name, each) for name, each in self.by_name.items() if not each or name in self._caches]
         try:
             return serve(*arguments)
         finally:
-            if filled := {name: each for name, each in empty if each}:
-                self._caches.update(filled)
-                for each in filled.values():
-                    each.clear()
+            filled = {name: each for name, each in empty if each}
+            self._caches.update(filled)
+            for each in filled.values():
+                each.clear()
+            self._running.discard(thread)
+            if filled:
                 raise RuntimeError(
                     f"a handler can't fill self.{min(filled)}: such a cache is on one node only, and no rollback "
                     "undoes it. Use a table"

@@ -33,12 +33,11 @@ _execute, _execute_many = sqlite3.Cursor.execute, sqlite3.Cursor.executemany
 class ReplayingConnection(GuardedConnection):
     """A GuardedConnection that can replay recordings."""
 
-    __slots__ = "_build", "_has_foreign_code", "_is_other_build", "_mark", "triggers"
+    __slots__ = "_build", "_has_foreign_code", "_mark", "triggers"
 
     def __init__(self, *arguments: Any) -> None:
         self.triggers = RowTriggers(self)
         self._mark = MARK  # of the statements that are being replayed
-        self._is_other_build = False  # whether they come from one
         self._has_foreign_code = has_plain_adapters()  # whether any write may run code that no fingerprint covers
         super().__init__(*arguments)
         assert self._calendar, "only the writer replays"
@@ -106,8 +105,8 @@ class ReplayingConnection(GuardedConnection):
         texts: list[str] = []
         if triggers.are_on is not (header is not None):  # spares a call
             triggers.switch(on=header is not None)
-        triggers.total, self._is_other_build = 0, header is not None and header.build != self._build
-        verifies = header is not None and (header.must_verify or self._is_other_build or self._has_foreign_code)
+        triggers.total = 0
+        verifies = header is not None and (header.must_verify or header.build != self._build or self._has_foreign_code)
         self._mark = MARK if verifies or header is None else _MUTED
         try:
             for recorded in filter(None, handlers):
@@ -120,7 +119,7 @@ class ReplayingConnection(GuardedConnection):
             self._mark, self._is_bare = MARK, False
         if header is not None and verifies and triggers.total & SUM_MASK != header.total:
             where = "; ".join(map(without_values, texts))
-            raise self._diverged(f"the leader's statements write other rows here: {where:.200}")
+            raise Diverged(f"the leader's statements write other rows here: {where:.200}")
 
     def _replay_steps(self, steps: Iterable[Step]) -> None:
         """Run the steps of one handler."""
@@ -142,6 +141,9 @@ class ReplayingConnection(GuardedConnection):
     def _replay_statement(self, cursor: sqlite3.Cursor, sql: str, rows: list[Any], leaders_code: int) -> None:
         """Run a recorded statement, which must end as on the leader. The message omits values, which may be secret."""
         self._sql, self._dropped, code, outcome = sql, "", 0, "has failed there, but succeeds here"
+        mark = self._mark
+        if leaders_code:  # a trigger's body can be why SQLite undoes the rows that a statement wrote before it failed
+            self._mark = MARK
         try:
             if self.has_changed_schema:
                 self._prepare_rollback(sql)
@@ -157,15 +159,12 @@ class ReplayingConnection(GuardedConnection):
             if code not in ERRORS_OF_ALL_REPLICAS:
                 raise
             outcome = f"fails here ({_QUOTED.sub('?', str(error))})"
+        self._mark = mark
         # Since Python 3.12, an empty statement can raise the error of the one before it.
         if code != leaders_code and without_values(sql).strip("; \ufeff"):
-            raise self._diverged(f"a statement from the leader {outcome}: {without_values(sql):.200}")
+            raise Diverged(f"a statement from the leader {outcome}: {without_values(sql):.200}")
         if code and not is_in_transaction(self):
-            raise self._diverged(f"a statement from the leader ends the transaction here: {without_values(sql):.200}")
-
-    def _diverged(self, message: str) -> Diverged:
-        """Return the error of the running replay."""
-        return Diverged(message, is_other_build=self._is_other_build)
+            raise Diverged(f"a statement from the leader ends the transaction here: {without_values(sql):.200}")
 
 
 def _execute_marked(mark: str, cursor: sqlite3.Cursor, sql: str, values: Any) -> None:

@@ -103,4 +103,3 @@ def test_all_replicas_have_the_acknowledged_rows_after_an_upgrade_and_a_join(see
         stored += first["prices"]
     assert sorted(stored) == sorted(rows)
     assert any("write other rows here" in node.log_path.read_text() for node in cluster.nodes.values())
-    assert not [*tmp_path.glob("*/machines/outvoted/*")]

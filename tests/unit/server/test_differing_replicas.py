@@ -1,14 +1,16 @@
 """A replica whose state differs answers nobody, keeps a copy, and takes the state of the others."""
 
 import asyncio
+import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._core.replica import lending, snapshot_flow
+from aegis_replication._core.replica import snapshot_flow
 from aegis_replication._core.replica.machine_parts import MachineParts
+from aegis_replication._server.storage_engines.directories import EngineDirectories
 from aegis_replication.errors import DiskFailed
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.storage import snapshots
@@ -333,6 +335,7 @@ async def test_a_replica_that_cannot_reproduce_a_write_takes_the_leaders_rows(tm
         for node in cluster.nodes:
             assert tables_in(file_of(tmp_path, node))["t"] == [tuple(row) for [row] in results]
         assert not any(each.repair for each in statuses(cluster))
+        assert [] in [rows for node in cluster.nodes for rows in kept_rows(tmp_path, node)]
 
 
 @in_virtual_time
@@ -397,10 +400,20 @@ async def test_an_entry_is_skipped_although_another_member_has_failed_earlier(tm
         assert await db.query(ROWS) == [["right"], ["old 1"], ["new 2"]]
 
 
+@pytest.mark.parametrize("cause", ["reboot", "lost files"])
 @in_virtual_time
-async def test_an_entry_from_before_a_reboot_is_not_skipped(tmp_path, monkeypatch):
-    ask = lending.Lending.ask
-    monkeypatch.setattr(lending.Lending, "ask", lambda self, now_ms, _, effects: ask(self, now_ms, 2.0**62, effects))
+async def test_an_entry_that_a_member_may_have_applied_and_lost_is_not_skipped(tmp_path, monkeypatch, cause):
+    note_boot = EngineDirectories.note_boot
+
+    def after_a_loss(self, last_index):
+        if self.live.parts[-4] == "n2" and upgraded:
+            if cause == "reboot":
+                (self.live.parent / "engine-boot").write_text("an earlier boot\n0\n")
+            else:
+                shutil.rmtree(self.live)
+        return note_boot(self, last_index)
+
+    monkeypatch.setattr(EngineDirectories, "note_boot", after_a_loss)
     async with running(Rounding, size=3, directory=tmp_path) as (cluster, db):
         await fill(cluster, db)
         call = await leave_an_unapplied_entry(cluster, db, monkeypatch)

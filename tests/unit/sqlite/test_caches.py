@@ -3,6 +3,7 @@
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.sqlite._caches import EmptyContainers
 from tests.support.sqlite_clusters import (
     Scripted,
     _engines_in_virtual_time,  # noqa: F401
@@ -48,3 +49,14 @@ async def test_containers_that_no_handler_fills_are_left_alone():
 async def test_logged_command_that_fills_a_container_is_applied():
     async with running(Caching, 3, format_highest=15) as (_, db):
         await db.call(command(fill))
+
+
+def test_container_that_other_code_fills_is_blamed_on_no_later_handler():
+    containers, seen = EmptyContainers(), []
+    containers.note("seen", seen)
+    with pytest.raises(RuntimeError):
+        containers.guard(seen.append, "by another thread, during a handler")
+
+    seen.append("between handlers")
+
+    assert containers.guard(len, seen) == 1

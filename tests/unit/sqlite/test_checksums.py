@@ -92,10 +92,30 @@ def test_other_build_notices_other_rows(statements, make_replicas):
     replay_on(other := replicas.engines[2], changes)
     damage(other, "update t set v = 3")
 
-    with pytest.raises(Diverged, match="write other rows here") as raised:
+    with pytest.raises(Diverged, match="write other rows here"):
         replay_on(other, changes)
 
-    assert raised.value.is_other_build
+
+@pytest.mark.parametrize(
+    ("table", "statement"),
+    [
+        ("(n integer) strict", "insert into bare values (1), (2), ('x')"),
+        ("(id integer primary key)", "insert or ignore into bare values (1), (2), ('x')"),
+        ("(id integer primary key)", "replace into bare values (1), ('x')"),
+    ],
+)
+def test_caught_failure_leaves_the_same_rows_in_a_muted_replay(table, statement, make_replicas):
+    def handler(db):
+        with suppress(sqlite3.Error):
+            db.execute(statement)
+
+    replicas = make_replicas(Ordinary)
+    apply(replicas, f"create table bare {table}")
+
+    [changes], rows = replicas.record_together([handler])
+    replicas.replay(changes)
+
+    assert replicas.contents()[1:] == [rows] * 2
 
 
 def test_same_build_replays_without_a_call_for_each_row(make_replicas):
@@ -115,7 +135,7 @@ def test_same_build_notices_a_changed_function_and_the_error_names_the_entry(mak
     with pytest.raises(Diverged, match=r"values \(f\(\?\)\)") as raised, leader.dry_run():
         replay_in(leader, make_entry(1, 1, 7, Kind.COMMANDS, b""), changes)
 
-    assert (raised.value.is_other_build, raised.value.index) == (False, 7)
+    assert raised.value.index == 7
 
 
 def test_entry_is_skipped_by_the_name_that_its_error_gives(make_replicas):

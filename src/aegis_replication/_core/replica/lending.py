@@ -37,7 +37,7 @@ class Lending:
         self._wanted = NOTHING  # that entry
         self._due_ms = -inf
 
-    def ask(self, now_ms: float, booted_ms: float, effects: Effects) -> None:
+    def ask(self, now_ms: float, effects: Effects) -> None:
         """For a replica without a state: ask the next member. After a round of refusals, skip the entry if possible."""
         raft, flow = self._raft, self._flow
         if raft.leader is not None:
@@ -59,20 +59,18 @@ class Lending:
             return
         declined, self._declined = self._declined, {}
         is_unanimous = able == others and all(map(declined.get, others))
-        if is_unanimous and self._replacement.has_never_applied(wanted, booted_ms):
+        if is_unanimous and self._replacement.has_never_applied(wanted):
             self._replacement.withdraw(wanted.index)
         elif not others:
             self._commands.give_up()
 
-    def on_message(
-        self, source: NodeId, message: LendingMessage, now_ms: float, booted_ms: float, effects: Effects
-    ) -> None:
+    def on_message(self, source: NodeId, message: LendingMessage, now_ms: float, effects: Effects) -> None:
         """Handle a request for this replica's state, a refusal, a lent chunk, or the reply to one."""
         raft, flow = self._raft, self._flow
         if source not in raft.configurations.members:
             return
         if isinstance(message, StateAsked):
-            self._answer(source, message.entry, now_ms, booted_ms, effects)
+            self._answer(source, message.entry, now_ms, effects)
         elif isinstance(message, SnapshotReply):
             flow.on_borrower_reply(source, message, now_ms)
         elif source != flow.lender or not raft.repair.lacks_state:
@@ -82,7 +80,7 @@ class Lending:
         elif message.entry == self._wanted:
             self._declined[source], self._due_ms = message.has_never_applied, -inf
 
-    def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, booted_ms: float, effects: Effects) -> None:
+    def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, effects: Effects) -> None:
         """Lend a state that includes the entry `wanted`, or decline. A leader sends its state as to any follower."""
         commands, replacement = self._commands, self._replacement
         if self._raft.is_leader:
@@ -90,7 +88,7 @@ class Lending:
         if commands.status.is_usable and replacement.verdict is None and commands.applied >= wanted.index:
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:
-            answer = StateDeclined(wanted, replacement.has_never_applied(wanted, booted_ms))
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted))
             effects.messages.append((source, self._raft.group, answer))
 
 

@@ -134,27 +134,27 @@ class Replacement:
     # --- a replay that fails ---
 
     def _fetch_after(self, error: Diverged) -> None:
-        """Ask for a state that includes the entry. Unless another build explains the failure, keep the files."""
+        """Ask for a state that includes the entry. The files are kept, since the leader may be the wrong one."""
         assert self._threaded is not None, "only an engine replays recordings"
-        if not error.is_other_build and self._threaded.checkpoints is not None:
+        if self._threaded.checkpoints is not None:
             self._threaded.checkpoints.keep_replaced(True)
         self.has_diverged = True
         self._flow.discard_state(f"it can't reproduce entry {error.index}", error.index)
 
-    def has_never_applied(self, entry: EntryId, booted_ms: float) -> bool:
+    def has_never_applied(self, entry: EntryId) -> bool:
         """Return whether this replica has failed at `entry` or before, and is sure that it has never applied that.
 
-        A power failure can undo an engine's last commits, so the entry must be younger than the system, which started
-        at the Unix time `booted_ms`. Later commands would prove that their leader has applied it, and a later
-        configuration may have removed a member that has.
+        Later commands would prove that their leader has applied it, and a later configuration may have removed a member
+        that has.
         """
         error, log = self._commands.divergence, self._raft.log
         if error is None or not self._withdrawn != error.index <= entry.index or not self._status.is_state_lost:
             return False
+        assert self._threaded is not None, "only an engine replays recordings"
         if log.term_at(entry.index) != entry.term:
             return True
         is_last = all(each.kind == Kind.NO_OP for each in log.slice(entry.index + 1, log.last_index + 1))
-        return is_last and log.stamp_at(entry.index) >> 16 > booted_ms
+        return is_last and entry.index > self._threaded.doubtful_index
 
     def withdraw(self, index: LogIndex) -> None:
         """Skip the recordings of an entry that no member has ever applied, so that no caller has had their results."""

@@ -106,7 +106,7 @@ class DifferingEngine(KeyValueInDataDirectory):
         is_withdrawn = entry.index == self._machine.withdrawn_index
         if not is_withdrawn and is_sensitive(entry) and builds.of_terms[entry.term] != builds.of_nodes.get(node, 0):
             self._host.disk.faults["replay_diverged"] += 1
-            raise Diverged(f"entry {entry.index} is of another build", is_other_build=True, index=entry.index)
+            raise Diverged(f"entry {entry.index} is of another build", index=entry.index)
         self._host.disk.faults["entry_withdrawn"] += is_withdrawn and entry.index not in builds.is_withdrawn
         builds.on_replayed(node, entry.index, is_withdrawn=is_withdrawn)
         return OUTDATED if is_withdrawn else self._handlers[kind](command)

@@ -65,8 +65,8 @@ bugs.add(
 
 
 @bugs.around(Lending, "ask", scenario="engine-upgrades")
-def withdrawn_without_unanimity(ask: Any, lending: Lending, now_ms: float, booted_ms: float, effects: Effects) -> None:
+def withdrawn_without_unanimity(ask: Any, lending: Lending, now_ms: float, effects: Effects) -> None:
     """An entry is skipped as soon as one other member has never applied it."""
     if any(lending._declined.values()):
         lending._declined = dict.fromkeys(lending._raft.configurations.members, True)
-    ask(lending, now_ms, booted_ms, effects)
+    ask(lending, now_ms, effects)
