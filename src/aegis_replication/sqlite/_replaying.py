@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from aegis_replication._base.divergence import Diverged
 from aegis_replication.sqlite._connection import ERRORS_OF_ALL_REPLICAS, MARK, GuardedConnection, is_in_transaction
-from aegis_replication.sqlite._row_triggers import RowTriggers
+from aegis_replication.sqlite._row_triggers import TRIGGER_PREFIX, RowTriggers
 from aegis_replication.sqlite._statements import has_plain_adapters, parse, without_values
 from aegis_replication.sqlite._tape import ENTER, SUM_MASK, UNDO, Step, read_recording, read_steps, without_savepoints
 
@@ -68,7 +68,7 @@ class ReplayingConnection(GuardedConnection):
 
     def _authorize(self, action: int, first: Any, second: Any, schema: Any, trigger: Any) -> int:
         """Leave the triggers' bodies out of a muted statement, and let a dropped table take its triggers along."""
-        if action == sqlite3.SQLITE_SELECT and self._mark is _MUTED and (trigger or "").startswith("aegis_"):
+        if action == sqlite3.SQLITE_SELECT and self._mark is _MUTED and (trigger or "").startswith(TRIGGER_PREFIX):
             return sqlite3.SQLITE_IGNORE
         if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER and self._dropped:
             return sqlite3.SQLITE_OK
@@ -107,7 +107,8 @@ class ReplayingConnection(GuardedConnection):
             triggers.switch(on=header is not None)
         triggers.total = 0
         verifies = header is not None and (header.must_verify or header.build != self._build or self._has_foreign_code)
-        self._mark = MARK if verifies or header is None else _MUTED
+        # A trigger's body can make a virtual table write its buffer.
+        self._mark = MARK if verifies or header is None or triggers.has_virtual_tables else _MUTED
         try:
             for recorded in filter(None, handlers):
                 steps, bare_steps = [*read_steps(recorded, texts)], None

@@ -14,6 +14,9 @@ from xxhash import xxh3_64_intdigest, xxh32_intdigest
 from aegis_replication.sqlite._connection import GuardedConnection, is_in_transaction
 from aegis_replication.sqlite._tables import quoted, rowid_name, stored_columns
 
+TRIGGER_PREFIX: Final = "aegis_ row trigger: "
+"""The start of their names. An authorizer can't tell those from the names in a WITH clause, which must never match."""
+
 _UNWATCHED: Final = """select cast(name as blob), wr, type = 'virtual' from pragma_table_list
     where schema = 'main' and type in ('table', 'virtual') and name not glob 'sqlite_*' and name not glob 'aegis_*'
     and name not in (select tbl_name from sqlite_temp_schema)"""
@@ -69,7 +72,7 @@ class RowTriggers:
             table, has_created = name.decode(), True
             target, rowid = f"main.{quoted(table)}", "" if lacks_rowid else rowid_name(db, table)
             for event, report in _reports(table, stored_columns(db, table), rowid):
-                trigger = quoted(f"aegis_{event}_{table}")
+                trigger = quoted(f"{TRIGGER_PREFIX}{event} {table}")
                 db.own(f"create temp trigger {trigger} after {event} on {target} begin {report}; end")
                 if counts_rows and event == "insert":
                     db.own(f"select count(({report})) from {target} as new")

@@ -3,6 +3,7 @@
 import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner
+from aegis_replication._core.consensus.messages import StateDeclined
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication._core.replica.comparison import Finding
 from aegis_replication.log import EntryId
@@ -107,7 +108,8 @@ def test_refusal_about_an_earlier_entry_does_not_count_for_a_withdrawal(monkeypa
     cluster.isolate("c")
     cluster.start("a")
     lending = cluster.hosts["b"].replica(GROUP)._lending
-    lending._wanted, lending._declined = EntryId(1, 1), {"a": True, "c": True}  # a round that a lender has cut short
+    # A round that a lender has cut short.
+    lending._wanted, lending._declined = EntryId(1, 1), dict.fromkeys("ac", StateDeclined(EntryId(1, 1), True, False))
     cluster.run(500.0)
 
     cluster.recover()

@@ -400,6 +400,24 @@ async def test_an_entry_is_skipped_although_another_member_has_failed_earlier(tm
         assert await db.query(ROWS) == [["right"], ["old 1"], ["new 2"]]
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True])
+@in_virtual_time
+async def test_a_member_that_lacks_an_entry_which_the_others_cannot_reproduce_gets_it(
+    tmp_path, monkeypatch, is_upgraded
+):
+    async with running(Rounding, size=3, directory=tmp_path) as (cluster, db):
+        leader, other, behind = await fill(cluster, db)
+        await cluster.kill(behind)
+        call = await leave_an_unapplied_entry(cluster, db, monkeypatch, 1, [leader, other])
+        await until(lambda: is_fetching(cluster, leader) and is_fetching(cluster, other))
+
+        upgraded.update([behind] * is_upgraded)
+        await cluster.start(behind)
+
+        assert await call == [["new 1" if is_upgraded else "old 1"]]
+        assert await db.query(ROWS) == [["right"], *await call]
+
+
 @pytest.mark.parametrize("cause", ["reboot", "lost files"])
 @in_virtual_time
 async def test_an_entry_that_a_member_may_have_applied_and_lost_is_not_skipped(tmp_path, monkeypatch, cause):

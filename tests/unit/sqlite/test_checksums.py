@@ -118,6 +118,30 @@ def test_caught_failure_leaves_the_same_rows_in_a_muted_replay(table, statement,
     assert replicas.contents()[1:] == [rows] * 2
 
 
+@pytest.mark.parametrize(
+    ("engine", "statements"),
+    [
+        (Ordinary, ["with aegis_x(v) as (select 1 union all select 2) insert into notes select v from aegis_x"]),
+        (
+            Plain,
+            [
+                "create virtual table f using fts5 (v)",
+                "insert into f values ('x')",
+                "insert into notes select count(*) from f_data",
+            ],
+        ),
+    ],
+    ids=["name in WITH", "shadow table"],
+)
+def test_replay_on_the_same_build_has_the_rows_of_its_dry_run(engine, statements, make_replicas):
+    replicas = make_replicas(engine)
+
+    [changes], rows = replicas.record_together([does(*statements)])
+    replicas.replay(changes)
+
+    assert replicas.contents()[1:] == [rows] * 2
+
+
 def test_same_build_replays_without_a_call_for_each_row(make_replicas):
     replicas = make_replicas(Ordinary)
 

@@ -32,13 +32,13 @@ class Lending:
 
     def __init__(self, raft: Raft, commands: Commands, flow: SnapshotFlow, replacement: Replacement) -> None:
         self._raft, self._commands, self._flow, self._replacement = raft, commands, flow, replacement
-        # The members that have declined in this round, each with whether it has never applied the wanted entry.
-        self._declined: dict[NodeId, bool] = {}
-        self._wanted = NOTHING  # that entry
+        # The refusals of this round, and the entry that they concern.
+        self._declined: dict[NodeId, StateDeclined] = {}
+        self._wanted = NOTHING
         self._due_ms = -inf
 
     def ask(self, now_ms: float, effects: Effects) -> None:
-        """For a replica without a state: ask the next member. After a round of refusals, skip the entry if possible."""
+        """For a replica without a state: ask the next member. After a round of refusals, relay or skip the entry."""
         raft, flow = self._raft, self._flow
         if raft.leader is not None:
             flow.lender, self._declined = None, {}
@@ -58,8 +58,14 @@ class Lending:
             effects.messages.append((flow.lender, raft.group, StateAsked(wanted)))
             return
         declined, self._declined = self._declined, {}
-        is_unanimous = able == others and all(map(declined.get, others))
-        if is_unanimous and self._replacement.has_never_applied(wanted):
+        is_unanimous = able == others and all(declined[node].has_never_applied for node in others)
+        lacking = [node for node in able if declined[node].lacks_entry]
+        can_return = (
+            self._commands.divergence is not None and raft.configurations.oldest_index <= self._commands.applied
+        )
+        if lacking and can_return:
+            self._replacement.relay(wanted.index, lacking)
+        elif is_unanimous and self._replacement.has_never_applied(wanted):
             self._replacement.withdraw(wanted.index)
         elif not others:
             self._commands.give_up()
@@ -78,7 +84,7 @@ class Lending:
         elif isinstance(message, InstallSnapshot):
             internal.on_chunk_lent(raft, source, message)
         elif message.entry == self._wanted:
-            self._declined[source], self._due_ms = message.has_never_applied, -inf
+            self._declined[source], self._due_ms = message, -inf
 
     def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, effects: Effects) -> None:
         """Lend a state that includes the entry `wanted`, or decline. A leader sends its state as to any follower."""
@@ -88,7 +94,9 @@ class Lending:
         if commands.status.is_usable and replacement.verdict is None and commands.applied >= wanted.index:
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:
-            answer = StateDeclined(wanted, replacement.has_never_applied(wanted))
+            log = self._raft.log
+            lacks_entry = commands.status.is_usable and log.committed < wanted.index and not log.has_whole(wanted)
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted), lacks_entry)
             effects.messages.append((source, self._raft.group, answer))
 
 

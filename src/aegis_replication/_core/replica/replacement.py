@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.divergence import Diverged
-from aegis_replication._base.ids import LogIndex
+from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus import internal
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
@@ -28,6 +28,7 @@ from aegis_replication.log.stored import Verdict
 _WITHDRAWN: Final = (
     "no member can reproduce entry {}, and none has ever applied it: skipping its commands, which their clients retry"
 )
+_RELAYED: Final = "{} may be able to reproduce entry {}, but lacks it: standing for election, to pass it on"
 
 
 class Replacement:
@@ -43,6 +44,8 @@ class Replacement:
         self._obeyed = 0  # the last order of an operator
         self._has_offered_lead = False
         self._withdrawn: LogIndex = 0
+        # The entry that this replica has failed at, and the members to which it passes that on.
+        self.relayed: tuple[LogIndex, list[NodeId]] | None = None
         flow.on_installed = self._on_installed
         self._adopt(internal.verdict(raft))
 
@@ -89,6 +92,9 @@ class Replacement:
     def advance(self, effects: Effects) -> bool:
         """Take the next step. Return True if the replica has given up its state, so that no caller may wait for it."""
         raft, verdict, status = self._raft, self.verdict, self._status
+        if self.relayed is not None and self._is_relayed(*self.relayed):
+            self.relayed = None
+            internal.limit_applying(raft, None)
         if (error := self._commands.divergence) is not None and not status.is_state_lost and not status.restoring:
             self._fetch_after(error)
             return True
@@ -155,6 +161,23 @@ class Replacement:
             return True
         is_last = all(each.kind == Kind.NO_OP for each in log.slice(entry.index + 1, log.last_index + 1))
         return is_last and entry.index > self._threaded.doubtful_index
+
+    def relay(self, index: LogIndex, members: list[NodeId]) -> None:
+        """Give entry `index` to the members that lack it. They can't be elected, and only a leader sends entries.
+
+        So this replica returns to its state before that entry, stands for election, and applies nothing meanwhile.
+        """
+        self.relayed, self._commands.divergence = (index, members), None
+        internal.limit_applying(self._raft, self._commands.applied)
+        self._flow.reopen(_RELAYED.format(", ".join(members), index))
+
+    def _is_relayed(self, index: LogIndex, members: list[NodeId]) -> bool:
+        """Return whether another node leads, or no connected one of `members` is still waiting for entry `index`."""
+        raft = self._raft
+        if raft.leader not in (None, raft.node):
+            return True
+        waiting = [node for node in members if node in raft.peer_infos and node in raft.configurations.members]
+        return all(raft.is_leader and internal.match_index(raft, node) >= index for node in waiting)
 
     def withdraw(self, index: LogIndex) -> None:
         """Skip the recordings of an entry that no member has ever applied, so that no caller has had their results."""

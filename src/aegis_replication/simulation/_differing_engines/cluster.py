@@ -10,7 +10,6 @@ from aegis_replication.simulation._engines import EngineCluster, EngineKind
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.checkers.machines import CheckedDurableMachine
 from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.clock import NodeClock
 from aegis_replication.simulation.disk import Losing
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.subject import KeyValueSubject
@@ -55,12 +54,14 @@ class _Checker(InvariantChecker):
 
 
 class _Host(Host):
-    """A machine whose monotonic clock starts again after a power cut."""
+    """A machine that boots anew after a power cut."""
+
+    boot_notes: dict[NodeId, int]
 
     def _end_process(self, losing: Losing) -> None:
         super()._end_process(losing)
         if losing != "nothing":
-            self.own_clock = NodeClock(self.clock)
+            self.boot_notes.pop(self.node, None)
 
 
 class DifferingCluster(EngineCluster):
@@ -75,4 +76,5 @@ class DifferingCluster(EngineCluster):
     def start(self, node: NodeId) -> None:
         """Start a node on its disk."""
         cast(_Checker, self.watch).subject = self.subject
+        cast(_Host, self.hosts[node]).boot_notes = self.subject.builds.boot_notes
         super().start(node)

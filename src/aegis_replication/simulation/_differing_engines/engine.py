@@ -40,6 +40,7 @@ class Builds:
         self.of_nodes: dict[NodeId, int] = {}  # 0 if absent. It may change only while the node is down
         self.of_terms: dict[Term, int] = {}  # that of the leader
         self.is_withdrawn: dict[LogIndex, bool] = {}  # for each entry whose commands a node has replayed or skipped
+        self.boot_notes: dict[NodeId, LogIndex] = {}  # the end of each log at the first start since a power cut
 
     def on_replayed(self, node: NodeId, index: LogIndex, *, is_withdrawn: bool) -> None:
         """Check that an entry is skipped by all or by none."""
@@ -95,6 +96,12 @@ class DifferingEngine(KeyValueInDataDirectory):
         machine.tester = _Recorder() if is_recorded else None
 
     # --- recordings ---
+
+    def open(self) -> tuple[int, int]:
+        """Note the boot, as an adapter does, and open the state."""
+        machine = self._machine
+        machine.doubtful_index = self._builds.boot_notes.setdefault(self._host.node, machine.doubtful_index)
+        return super().open()
 
     def begin(self, entry: Entry) -> None:
         super().begin(entry)

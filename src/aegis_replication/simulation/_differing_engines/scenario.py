@@ -78,7 +78,7 @@ class LibraryUpgrades(Injector):
         cluster.clock.after(_PATIENCE_MS, self._roll_back_if_stuck, None if entry == before else entry)
 
     def _find_stuck_entry(self) -> EntryId | None:
-        """Return the entry that no member has applied, if a power cut or a lagging member prevents its withdrawal."""
+        """Return the entry that no member has applied, if a power cut prevents its withdrawal."""
         cluster = self._cluster
         replicas = [host.replica(GROUP) for host in running(cluster.hosts)]
         failed = [each.raft.repair.wanted_state for each in replicas if each.commands.divergence is not None]
@@ -87,7 +87,7 @@ class LibraryUpgrades(Injector):
         entry, intact = max(failed), [each.raft for each in replicas if each.commands.divergence is None]
         if any(raft.log.committed >= entry.index or raft.log.has_whole(entry) for raft in intact):
             return None
-        return entry if intact or any(cluster.faults[kind] for kind in _POWER_CUTS) else None
+        return entry if any(cluster.faults[kind] for kind in _POWER_CUTS) else None
 
 
 def _upgrades_plan(plan: Plan, random: Random) -> Plan:

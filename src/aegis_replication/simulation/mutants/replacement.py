@@ -64,9 +64,14 @@ bugs.add(
 )
 
 
+@bugs.instead(Replacement, "relay", scenario="engine-upgrades")
+def entry_not_relayed(replacement: Replacement, index: int, members: list[str]) -> None:
+    """Replicas that can't reproduce an entry wait for a member that lacks it."""
+
+
 @bugs.around(Lending, "ask", scenario="engine-upgrades")
 def withdrawn_without_unanimity(ask: Any, lending: Lending, now_ms: float, effects: Effects) -> None:
     """An entry is skipped as soon as one other member has never applied it."""
-    if any(lending._declined.values()):
-        lending._declined = dict.fromkeys(lending._raft.configurations.members, True)
+    for answer in [each for each in lending._declined.values() if each.has_never_applied]:
+        lending._declined = dict.fromkeys(lending._raft.configurations.members, answer)
     ask(lending, now_ms, effects)
