@@ -24,7 +24,8 @@ try:
     from sqlalchemy.dialects import registry
     from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
     from sqlalchemy.orm import Session
-    from sqlalchemy.schema import DropTable
+
+    from aegis_replication.contrib._rebuild.batches import Batches
 except ImportError as missing:
     raise ImportError(f"SQLAlchemyEngine needs an extra: install 'aegis-replication[sqlalchemy]' ({missing})") from None
 
@@ -36,10 +37,6 @@ _ANY_TABLE: Final = "select 1 from sqlite_schema where name not glob 'aegis_*' a
 _NO_TABLES: Final = "this shard has no tables yet: send the command that runs your revisions, with call_all"
 _PLAIN_VALUES: Final = "nothing was changed: return plain values, such as tuple(row), or the fields of a model"
 _ONE_TRANSACTION: Final = "a revision is one transaction: omit commit(), rollback() and autocommit_block()"
-_TO_REBUILD: Final = (
-    ". To rebuild a table to which others refer, drop their foreign keys in batch operations first, and add them "
-    "again afterwards: see 'Rebuild a parent table' in the guide to SQLAlchemy"
-)
 
 
 class _Block(threading.local):
@@ -165,12 +162,14 @@ def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptD
     if not has_revisions:
         raise CommandError(f"{scripts.dir} has no revisions in a folder `versions`")
     missing = [*scripts.iterate_revisions(revision, context.get_current_heads(), implicit_base=True)]
-    with Operations.context(context):
+    with Operations.context(context) as operations:
+        batches = Batches(operations, connection, _block.db)
         for script in reversed(missing):
             context.autocommit_block = partial(_refuse, script, _ONE_TRANSACTION)  # type: ignore[method-assign]
             transaction = connection.get_transaction()
             try:
                 script.module.upgrade()
+                batches.require_complete()
             except (CommandFailed, MemoryError, OSError):  # another node may not have the last two
                 raise
             except Exception as error:
@@ -218,12 +217,8 @@ class _Violation(exc.IntegrityError, sqlite3.IntegrityError):
 
 
 def _translate_error(context: ExceptionContext) -> _Violation | None:
-    """Add advice to the refusal to drop a table, and return the replacement for a violated constraint."""
+    """Return the replacement for a violated constraint."""
     error = context.original_exception
-    statement = getattr(getattr(context.execution_context, "compiled", None), "statement", None)
-    if isinstance(statement, DropTable) and isinstance(error, sqlite3.IntegrityError | sqlite3.ProgrammingError):
-        # In place, and only once, because the base raises this same error again for each later statement.
-        error.args = (str(error).removesuffix(_TO_REBUILD) + _TO_REBUILD,)
     return _Violation(context.statement, None, error) if isinstance(error, sqlite3.IntegrityError) else None
 
 

@@ -22,6 +22,9 @@ from aegis_replication.sqlite._tape import ENTER, SUM_MASK, UNDO, Step, read_rec
 DEFINING_VERBS: Final = frozenset(("create", "alter"))
 """The statements after which a table may need new triggers. A dropped table takes its own along."""
 
+EDIT_SCHEMA: Final = "update sqlite_schema set sql = ? where type = ? and name = ?"
+"""The step that replaces the text of a table. As a handler's statement, SQLite refuses it."""
+
 _MUTED: Final = f"{MARK}/* muted */ "  # so that the cache keeps such statements apart
 _QUOTED: Final = re.compile(r"""["'].*["']""", re.DOTALL)
 _FEATURES: Final = """select cast(compile_options as blob) from pragma_compile_options
@@ -94,6 +97,15 @@ class ReplayingConnection(GuardedConnection):
             if is_in_transaction(self):
                 self.triggers.create_missing(counts_rows=creates and self._mark is not _MUTED)
 
+    def _edit_schema(self, edits: Iterable[Any]) -> None:
+        """Run EDIT_SCHEMA with each of these values. Other connections notice only the next change of a table."""
+        self.own("pragma writable_schema = on")
+        try:
+            for values in edits:
+                self.own(EDIT_SCHEMA, *values)
+        finally:
+            self.own("pragma writable_schema = reset")  # this also reloads the schema
+
     # --- replaying ---
 
     def replay(self, changes: bytes) -> None:
@@ -148,7 +160,9 @@ class ReplayingConnection(GuardedConnection):
         try:
             if self.has_changed_schema:
                 self._prepare_rollback(sql)
-            if len(rows) > 1:
+            if sql == EDIT_SCHEMA:
+                self._edit_schema(rows)
+            elif len(rows) > 1:
                 _execute_many(cursor, self._mark + sql, rows)
             elif not self._is_bare and parse(sql).verb in DEFINING_VERBS:
                 self._define(partial(_execute_marked, self._mark), cursor, sql, rows[0])

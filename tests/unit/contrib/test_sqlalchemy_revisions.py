@@ -104,21 +104,39 @@ async def test_upgrade_can_be_a_periodic_command(tmp_path):
 
 
 @pytest.mark.parametrize("action", ["", "on delete cascade"])
+@pytest.mark.parametrize(
+    ("entry_format", "body"),
+    [(16, REBUILD), (16, DROP_KEYS + REBUILD + ADD_KEYS), (15, DROP_KEYS + REBUILD + ADD_KEYS)],
+    ids=["directly", "without keys", "without keys in format 15"],
+)
 @in_virtual_time
-async def test_parent_table_is_rebuilt_once_the_keys_to_it_are_dropped(action, tmp_path):
-    for directory, body in (tmp_path / "direct", REBUILD), (tmp_path / "guided", DROP_KEYS + REBUILD + ADD_KEYS):
-        add_revision(directory, 1, FAMILY.format(action=action))
-        add_revision(directory, 2, body)
+async def test_parent_table_is_rebuilt_and_keeps_its_children(action, entry_format, body, tmp_path):
+    add_revision(tmp_path, 1, FAMILY.format(action=action))
+    add_revision(tmp_path, 2, body)
 
-    async with deployment(Empty) as it:
-        with pytest.raises(aegis.AegisError, match=r"drop their foreign keys .* 'Rebuild a parent table'") as raised:
-            await it.db.call(upgrade(tmp_path / "direct"))
-        assert str(raised.value).count("To rebuild") == 1
-        await it.db.call(upgrade(tmp_path / "guided"))
+    async with deployment(Empty, format_highest=entry_format) as it:
+        await it.db.call(upgrade(tmp_path))
 
         assert [await it.rows(table) for table in ("parents", "children", "toys")] == [[(1, "1")], [(1, 1)], [(1, 1)]]
-        await it.db.call(command("delete from parents"))
-        assert await it.rows("toys") == []
+        if action or body != REBUILD:
+            await it.db.call(command("delete from parents"))
+            assert await it.rows("toys") == []
+        else:
+            with pytest.raises(aegis.CommandFailed, match="FOREIGN KEY"):
+                await it.db.call(command("delete from parents"))
+
+
+@in_virtual_time
+async def test_rebuild_of_a_parent_is_refused_in_entry_format_15(tmp_path):
+    add_revision(tmp_path, 1, FAMILY.format(action="on delete cascade"))
+    add_revision(tmp_path, 2, REBUILD)
+
+    async with deployment(Empty, format_highest=15) as it:
+        await it.db.call(upgrade(tmp_path, "r1"))
+        with pytest.raises(aegis.CommandFailed, match=r"the table children refers to parents, .* entry format 16"):
+            await it.db.call(upgrade(tmp_path))
+
+        assert [await it.rows(table) for table in ("parents", "children")] == [[(1, 1)], [(1, 1)]]
 
 
 @in_virtual_time
