@@ -33,7 +33,8 @@ class TimedThread(threading.Thread):
 
     def run(self) -> None:
         """Run the thread's target, in which `is_abandoned` answers for this thread."""
-        _per_thread.is_abandoned = lambda: self.abandoned_at == self.progressed_at
+        # With a coarse clock, the next task may begin at an equal time, but that is another object.
+        _per_thread.is_abandoned = lambda: self.abandoned_at is self.progressed_at
         super().run()
 
 

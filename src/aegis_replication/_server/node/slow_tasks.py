@@ -59,10 +59,12 @@ class SlowTasks:
         return {each.task.group: describe(each) for each in self._threads.running if _is_stuck(each)}
 
     def abandon_unwanted(self) -> None:
-        """Ask the stuck handlers of dry runs and queries to end, if nobody needs their results any more."""
+        """Ask queries, and the stuck handlers of dry runs, to end if nobody needs their results any more."""
         for each in self._threads.running:
             progressed_at = each.thread.progressed_at  # read once, because the thread may begin its next task
-            if system_time() - progressed_at >= STUCK_SECONDS and not each.task.is_wanted(each.item, each.taken_ms):
+            is_due = each.task.purpose is Purpose.QUERY or system_time() - progressed_at >= STUCK_SECONDS
+            # Only if the task still runs is `progressed_at` its own, and not that of the thread's next one.
+            if is_due and not each.task.is_wanted(each.item, each.taken_ms) and each in self._threads.running:
                 each.thread.abandoned_at = progressed_at
 
     def metrics(self) -> Iterator[MetricSample]:
