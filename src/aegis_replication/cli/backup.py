@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from contextlib import ExitStack, redirect_stdout
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import BinaryIO, Final, Literal
@@ -16,13 +17,15 @@ from aegis_replication._client.admin.backup_copy import BackupCopy
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.client import Client
 from aegis_replication._server.offline.restoring import restore as restore_backup
+from aegis_replication._server.sqlite_source import converter_for
 from aegis_replication.cli.backup_directory import locked_draft, rotate
 from aegis_replication.cli.new_file import warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Flag, Format, PathOrDash, make_command
 from aegis_replication.cli.output import print_done, say
-from aegis_replication.cli.progress import progress, progress_callback
+from aegis_replication.cli.progress import progress, progress_callback, step_callback
 from aegis_replication.cli.streams import CHUNK_BYTES, piped_backup, write_all
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
+from aegis_replication.config.classes import import_state_machine
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, StorageError
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, spool_file
@@ -39,6 +42,7 @@ restore_app = make_command(
     "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
     "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
     "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
+    "aegis restore app.db --state-machine shop:Shop --data ./n1 --name n1 --cluster shop",
 )
 # An alias needs its own app, because registering it sets the app's help text.
 snapshot_restore_app = make_command(
@@ -142,6 +146,7 @@ def restore(
     data: Path,
     name: str,
     cluster: str,
+    state_machine: str | None = None,
     nodes: str = "",
     shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] | None = None,
@@ -149,20 +154,24 @@ def restore(
     ignore_clock: Flag = False,
     format: Format = FORMAT,
 ) -> None:
-    """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
+    """Bootstrap a new cluster from a backup or an SQLite file by creating its first node's data directory.
 
-    Existing data is never overwritten. Data, users and client sessions are restored, but the membership is not.
+    Other nodes then join. Existing data is never overwritten. Data, users and client sessions are restored, but the
+    membership is not. An SQLite file is only read, with its WAL, and needs room for two copies in TMPDIR.
 
     Parameters
     ----------
     file
-        A backup file written by `aegis backup`, or - for standard input, which is first copied to TMPDIR.
+        A backup file written by `aegis backup`, an SQLite file, or - for a backup on standard input, which is first
+        copied to TMPDIR.
     data
         The data directory of the first node. It must be empty or not exist.
     name
         The name of the first node.
     cluster
         The name of the new cluster.
+    state_machine
+        The SQLiteEngine that takes an SQLite file, as for `aegis node start`. A backup needs none.
     nodes
         Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
         each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
@@ -178,7 +187,12 @@ def restore(
     if not (stream := piped_backup(file)) and file.is_dir():
         raise InvalidArgument(f"{file} is a directory: give a backup file written by `aegis backup`")
     initial_voters = [each.strip() for each in nodes.split(",") if each.strip()]
+    if stream and state_machine is not None:
+        raise InvalidArgument("standard input would lack the WAL of an SQLite file: name the file")
+    machine = None if state_machine is None else import_state_machine(state_machine)
     with progress() as shown:
+        on_step = step_callback(shown)
+        convert = converter_for(file, machine, on_step, needs_splits=shards is not None or strategy is not None)
         restored = restore_backup(
             file,
             data,
@@ -192,7 +206,8 @@ def restore(
             same_cluster=same_cluster,
             ignore_clock=ignore_clock,
             stream=stream,
-            on_progress=progress_callback(shown, "restoring, pieces"),
+            convert=convert,
+            on_progress=partial(on_step, "restoring, pieces"),
         )
         shown.end()
     if format.output == "table":
@@ -201,8 +216,9 @@ def restore(
         advice = "Start it without --peers, then start the other nodes with --join"
         if others:
             advice = f"Restore the same file on {others}, and start all of them with --peers"
-        say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
-        say(f"  Restored from the backup: {restored.contents}.")
+        source = f"the tables of {file} ({head.cluster})" if convert else f"{held} of {head.cluster}"
+        say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {source}. {advice}")
+        say(f"  Restored from the {'file' if convert else 'backup'}: {restored.contents}.")
         if restored.contents.machine:
             say("  Give each node that machine, with --state-machine or state_machine=.")
         if shards or strategy:

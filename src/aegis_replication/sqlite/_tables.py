@@ -2,16 +2,12 @@
 
 from typing import Final
 
+from aegis_replication._base.sqlite_files import quoted as quoted
 from aegis_replication.sqlite._connection import GuardedConnection
 
 # Computing a virtual column can fail. The cast makes a name independent of the `text_factory`.
 _STORED_COLUMNS: Final = "select cast(name as blob), pk from pragma_table_xinfo(?) where hidden in (0, 3) order by cid"
 _ALL_COLUMNS: Final = "select cast(lower(name) as blob) from pragma_table_xinfo(?)"
-
-
-def quoted(name: str) -> str:
-    """Return a name for use in a statement."""
-    return '"{}"'.format(name.replace('"', '""'))
 
 
 def stored_columns(db: GuardedConnection, table: str) -> dict[str, bool]:

@@ -27,12 +27,17 @@ from aegis_replication.storage.snapshot_writing import AppendedFile, writing_sna
 
 BACKUP_FORMAT_VERSION: Final = 3
 MAGIC: Final = b"AEGISBAK"
+SQLITE_MAGIC: Final = b"SQLite format 3\0"
 _HEAD_LAYOUT = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
 _LENGTH_LAYOUT = Layout("<Q")  # bytes of the snapshot that follows
 _SIZE_DIGITS: Final = 20
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
 _OTHER_FORMATS: Final = {
     b'{"key': "this is an export: use `aegis import`",
+    SQLITE_MAGIC: (
+        "this is an SQLite file: found a cluster from it with `aegis restore FILE --state-machine MODULE:CLASS`, or "
+        "with state_machine= in Python"
+    ),
     b"\x1f\x8b": "this is compressed with gzip: pipe it through `gzip -dc`, and give - as the file",
     b"\x28\xb5\x2f\xfd": "this is compressed with zstd: pipe it through `zstd -dc`, and give - as the file",
     b"\xfd7zXZ": "this is compressed with xz: pipe it through `xz -dc`, and give - as the file",

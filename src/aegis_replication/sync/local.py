@@ -12,6 +12,7 @@ from aegis_replication._base.loop_thread import background_thread
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
+from aegis_replication._core.protocol.backup_head import OnBackup
 from aegis_replication._server import local
 from aegis_replication._server.assembly import MachineLike
 from aegis_replication._server.node import Node
@@ -163,13 +164,15 @@ def restore(
     *,
     cluster: str,
     node_id: int | str = "n1",
+    state_machine: MachineLike = None,
     nodes: Iterable[int | str] = (),
     shards: ShardCount | Sharding | None = None,
     strategy: Strategy | None = None,
     same_cluster: bool = False,
     ignore_clock: bool = False,
+    on_progress: OnBackup | None = None,
 ) -> Restored:
-    """Create a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
+    """Create a new data directory at `path` from `backup`, which `Client.backup` wrote, or an SQLite file.
 
         sync.restore("orders.backup", "restored", cluster="orders-2")
         with sync.open("restored") as db:
@@ -178,6 +181,12 @@ def restore(
     The directory is the first node of a new cluster, which other nodes can join. Open it with the same `node_id` as
     here. The name must be new, because nodes of the old cluster would mistake the new cluster for their own. If they
     are gone permanently, `same_cluster=True` allows the old name.
+
+    An ordinary SQLite file needs its `SQLiteEngine` as `state_machine`, and room for two copies in TMPDIR. It is only
+    read, and its tables take the place of those that `schema` would make. Raises InvalidArgument, with a note for each
+    broken foreign key and each feature that the engine refuses. A backup needs no `state_machine`.
+
+    `on_progress` is called from another thread, with the work done and the total of each step.
 
     `shards` or `strategy` turns a backup without shards into a sharded cluster. The shards can be spread over
     several initial voters: make the same call for each of `nodes`, and open them with each other as `peers`.
@@ -194,10 +203,12 @@ def restore(
             path,
             cluster=cluster,
             node_id=node_id,
+            state_machine=state_machine,
             nodes=nodes,
             shards=shards,
             strategy=strategy,
             same_cluster=same_cluster,
             ignore_clock=ignore_clock,
+            on_progress=on_progress,
         )
     )

@@ -10,7 +10,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.backup_head import BackupHead
+from aegis_replication._core.protocol.backup_head import BackupHead, Exported
 from aegis_replication._core.protocol.backup_head import OnBackup as OnBackup
 from aegis_replication.errors import DeadlineExceeded
 
@@ -19,7 +19,7 @@ BACKUP_SECONDS: Final = 3600.0
 
 
 class BackupClient(ClientBase):
-    """The backup method of Client."""
+    """The backup and export methods of Client."""
 
     async def backup(
         self,
@@ -61,6 +61,47 @@ class BackupClient(ClientBase):
             async with until(deadline):
                 await report_backup(self._dispatcher)
         return head
+
+    async def export_sqlite(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        shard: int | None = None,
+        overwrite: bool = False,
+        on_progress: OnBackup | None = None,
+        timeout: float = BACKUP_SECONDS,
+    ) -> Exported:
+        """Write the tables of an `SQLiteEngine` to an ordinary SQLite file, as of one moment, and describe that file.
+
+            await db.export_sqlite("app.db")
+
+        The export is made from a backup, so it needs the role admin, and writes continue meanwhile. The file gets its
+        name when it is complete. Its directory needs room for twice the data.
+
+        Shards are merged. A table with the same rows in every shard is written once, and named in `shared_tables`. Of
+        any other table, all rows are written.
+
+        * `shard` is the id of the only shard to export.
+        * `overwrite=True` replaces an existing file.
+        * `on_progress` is called with the work done and the total of each step, also from another thread.
+        * `timeout` covers the copying from the cluster, and defaults to one hour.
+
+        Raises InvalidArgument if the cluster has no SQLiteEngine, or if its shards can't be merged, as when they repeat
+        a key. The other errors are those of `backup`.
+        """
+        from aegis_replication._client.admin.sqlite_export.exporting import export_sqlite
+
+        with encoding_text("path"):
+            os.fsencode(path)
+        report = on_progress or (lambda done, total: None)
+        return await export_sqlite(
+            self._dispatcher,
+            os.fspath(path),
+            shard=shard,
+            overwrite=overwrite,
+            on_step=lambda _, done, total: report(done, total),
+            timeout=timeout,
+        )
 
 
 async def report_backup(dispatcher: Dispatcher) -> None:

@@ -1,5 +1,6 @@
 """The role that each request needs. A request that isn't understood here is for the cluster's admins only."""
 
+import re
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -9,16 +10,27 @@ from aegis_replication._core.auth.rules import GrantRole, RevokeRole, decode_acc
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Describe, decode_management
-from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
+from aegis_replication._core.transactions.commands import (
+    IGNORING_LOCKS,
+    Commit,
+    Prepare,
+    Resolution,
+    Unsettled,
+    Vote,
+    place_of,
+)
 from aegis_replication._core.transactions.engine_steps import decode_step
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication._keys.indexes.lookups import Join
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication.state_machine._requests import MAY_WAIT
+from aegis_replication.state_machine._sql_query import SQL_PREFIX
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, LeaseKeys, Leases
 from aegis_replication.state_machine.message import NO_KEYS, Message
+from aegis_replication.state_machine.own import ENVELOPE_PREFIXES
 
 _QUOTED_KEY_BYTES_MAX: Final = 60
 _CLUSTER_ADMIN_TEXT: Final = "admin on the whole cluster"
@@ -26,6 +38,8 @@ _CLUSTER_ADMIN_TEXT: Final = "admin on the whole cluster"
 _KEY_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
 _USER_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
 _KEY_QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
+_WRAPPERS: Final = b"|".join(map(re.escape, (IGNORING_LOCKS, *ENVELOPE_PREFIXES, MAY_WAIT)))
+_SQL_QUERY: Final = re.compile(b"(?:%s)*+%s" % (_WRAPPERS, re.escape(SQL_PREFIX)))
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):
@@ -85,6 +99,9 @@ class Permissions:
     def _missing_role(self, rights: Rights, kind: int, body: bytes) -> str:
         """Return the role that a user lacks for a request other than a command; "" if it lacks none."""
         if kind in (wire.QUERY, wire.READ):
+            query = body[self._generation_prefix_bytes :]
+            if _SQL_QUERY.match(query if kind == wire.QUERY else wire.decode_read(query)[1]):
+                return _CLUSTER_ADMIN_TEXT
             return "" if rights.read.has(b"") else "read without a prefix"
         if kind in wire.OBJECT_KINDS:
             request = _OBJECT_REQUEST_DECODER.decode(body)

@@ -1,4 +1,4 @@
-"""The description of a backup, which a client returns and a backup file stores."""
+"""The description of a backup, which a client returns and a backup file stores, and that of an export."""
 
 from collections.abc import Callable
 from typing import TypeAlias
@@ -26,3 +26,12 @@ class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     has_objects: bool = False  # whether a snapshot of the CRDT objects comes last
     objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
     is_splittable: bool = False  # whether it holds a Splittable engine without shards, which a restore can shard
+
+
+class Exported(msgspec.Struct, frozen=True, gc=False):
+    """The description of an SQLite file that `Client.export_sqlite` has written."""
+
+    path: str
+    size_bytes: int
+    shards: tuple[GroupId, ...]  # whose rows it holds
+    shared_tables: tuple[str, ...]  # that had the same rows in each of several shards. The file has those once

@@ -6,7 +6,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from aegis_replication._server.storage_engines.directories import EngineDirectories, paths_below
+from aegis_replication._server.storage_engines.directories import EngineDirectories
+from aegis_replication.storage.packing import paths_below
 
 _INLINE_FILES_MAX: Final = 64
 _PAUSE_FACTOR: Final = 10  # the pause after a measurement in a thread, relative to its CPU time

@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PureWindowsPath
 from typing import Final
@@ -10,7 +11,6 @@ from typing import Final
 import msgspec
 
 from aegis_replication._core.transactions.engine_steps import RANGE_NAME, STORED_NAME
-from aegis_replication._server.storage_engines.directories import paths_below
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageError
 from aegis_replication.storage.files import RealFiles
 
@@ -23,6 +23,15 @@ class Listing(msgspec.Struct, tag="files", forbid_unknown_fields=True):
     """The first piece of a checkpoint. The contents of the files follow in this order, each in pieces of its own."""
 
     sizes: dict[str, int | None]  # by relative path; None for a directory
+
+
+def paths_below(directory: Path) -> Iterator[Path]:
+    """Yield all paths below `directory`, each directory before its contents. Symbolic links aren't followed."""
+    with suppress(FileNotFoundError):
+        for path in sorted(directory.iterdir()):
+            yield path
+            if path.is_dir() and not path.is_symlink():
+                yield from paths_below(path)
 
 
 def list_files(directory: Path) -> dict[str, os.stat_result]:

@@ -1,0 +1,1 @@
+"""The export of an SQLiteEngine's cluster as an ordinary SQLite file. A client imports it at its first export."""

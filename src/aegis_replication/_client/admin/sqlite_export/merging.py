@@ -1,0 +1,210 @@
+"""Makes one ordinary SQLite file of the files of all shards.
+
+A table with the same rows in every shard is *shared*, and is kept once. Of any other table, all rows are kept, and a
+repeated key refuses the export.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_128_intdigest
+
+from aegis_replication._base.sqlite_files import SCHEMA_ORDER, OnStep, error_code, quoted, reporting, sort_schema
+from aegis_replication.errors import InvalidArgument
+
+_DEFINITIONS: Final = (
+    "select type, name, sql from sqlite_schema union select 'pragma', 'user_version', * from pragma_user_version"
+)
+_TABLES: Final = """select name, wr, iif(t.type = 'virtual', lower(sql), '')
+    from pragma_table_list as t join sqlite_schema as s using (name)
+    where schema = 'main' and t.type in ('table', 'virtual') and s.type = 'table' and name not glob 'sqlite_*'"""
+_HAS_ROWID_COLUMN: Final = """select exists (select 1 from pragma_table_info(?1) where pk)
+    and not exists (select 1 from pragma_index_list(?1) where origin = 'pk')"""
+_MERGE_SEQUENCES: Final = """
+    insert into main.sqlite_sequence select * from other.sqlite_sequence
+        where name not in (select name from main.sqlite_sequence);
+    update main.sqlite_sequence as own
+        set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
+"""
+_UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
+
+
+class _Table(NamedTuple):
+    """A table whose rows are merged."""
+
+    name: str
+    columns: list[str]  # that an insert takes, quoted
+    rowid: str  # the name of a row id that is no column, and that may change; "" if there is none
+
+
+def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
+    """Turn the first file into the export, and delete the others. Return the shared tables that have rows.
+
+    Raises InvalidArgument if the shards can't be merged.
+    """
+    for file in files.values():
+        _drop_own_tables(file)
+    first, *others = files
+    if not others:
+        return []
+    with closing(_connect(files[first])) as db:
+        _require_same_tables(db, files)
+        tables, indexes = _find_tables(db)
+        shared, divided = [], []
+        for done, table in enumerate(tables):
+            with _refusing(f"table {table.name}"):
+                count = _count_if_shared(table, files, partial(on_step, "comparing, tables", done, len(tables)))
+            if count is None:
+                divided.append(table)
+            elif count:
+                shared.append(table.name)
+        on_step("comparing, tables", len(tables), len(tables))
+        total = len(others) * len(divided)
+        with _without_triggers(db):
+            for place, shard in enumerate(others):
+                db.execute("attach ? as other", [str(files[shard])])
+                for done, table in enumerate(divided, place * len(divided)):
+                    (report := partial(on_step, "merging, tables", done, total))()
+                    with _refusing(f"table {table.name} of shard {shard}"), reporting(db, report):
+                        _add_rows(db, table)
+                if ("table", "sqlite_sequence") in db.execute(SCHEMA_ORDER).fetchall():
+                    db.executescript(_MERGE_SEQUENCES)
+                db.execute("detach other")
+                files[shard].unlink()
+        for name in indexes:
+            with _refusing(f"table {name}"), reporting(db, partial(on_step, "merging, tables", total, total)):
+                db.execute(f"insert into {quoted(name)} ({quoted(name)}) values ('rebuild')")
+        on_step("merging, tables", total, total)
+    return shared
+
+
+def _connect(file: Path) -> sqlite3.Connection:
+    """Open a draft. Its rows have passed their checks, which may call functions of the engine."""
+    db = sqlite3.connect(file, isolation_level=None)
+    for setting in "synchronous = off", "journal_mode = off", "foreign_keys = off", "ignore_check_constraints = on":
+        db.execute(f"pragma {setting}").fetchall()
+    return db
+
+
+def _drop_own_tables(file: Path) -> None:
+    """Erase the node's tables, and give the file the application id that it had before its restore."""
+    with closing(_connect(file)) as db:
+        [(_, *former_id)] = db.execute("select * from aegis_schema")
+        db.executescript(f"""
+            pragma secure_delete = on; drop table aegis_metadata; drop table aegis_schema;
+            pragma application_id = {int(*former_id)}
+        """)
+
+
+def _refusal(reason: str) -> InvalidArgument:
+    """Return the error for shards that can't be merged."""
+    return InvalidArgument(
+        f"the shards can't become one file, so nothing was written: {reason}. Export each shard by itself, with "
+        "--shard (shard= in Python)"
+    )
+
+
+@contextmanager
+def _refusing(where: str) -> Iterator[None]:
+    """Refuse the export if a statement of the block repeats a key, or needs a function or collation of the engine."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        if error_code(error) not in _UNREADABLE:
+            raise
+        is_repeated = error_code(error) == sqlite3.SQLITE_CONSTRAINT
+        raise _refusal(
+            f"{where} {'repeats a key of another shard' if is_repeated else 'needs the engine'} ({error})"
+        ) from None
+
+
+def _require_same_tables(db: sqlite3.Connection, files: Mapping[int, Path]) -> None:
+    """Raise InvalidArgument unless all shards have the definitions of the first, which `db` has open."""
+    expected = {*db.execute(_DEFINITIONS)}
+    for shard, file in files.items():
+        with closing(sqlite3.connect(file)) as other:
+            for kind, name, _ in sorted(expected ^ {*other.execute(_DEFINITIONS)}, key=str):
+                raise _refusal(f"shards {next(iter(files))} and {shard} differ in the {kind} {name}")
+
+
+def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
+    """Return the tables that hold rows, and the full-text indexes on other tables. Raises InvalidArgument."""
+    tables, indexes = [], []
+    shadows = {name for (name,) in db.execute("select name from pragma_table_list where type = 'shadow'")}
+    for name, lacks_rowid, virtual in sorted(db.execute(_TABLES)):
+        definition = "".join(virtual.split())
+        if any(f"using{module}" in definition for module in ("fts5vocab", "fts4aux", "fts3tokenize", "dbstat")):
+            continue  # it only shows other tables
+        if "usingfts" in definition and f"{name}_content" not in shadows:
+            if "content=''" in definition or 'content=""' in definition:
+                raise _refusal(f"the full-text table {name} doesn't store its text")
+            indexes.append(name)
+            continue
+        with _refusing(f"table {name}"):
+            found = db.execute("select name, hidden from pragma_table_xinfo(?)", [name]).fetchall()
+        columns, taken = [quoted(each) for each, hidden in found if not hidden], {each.lower() for each, _ in found}
+        rowid = next((each for each in ("_rowid_", "rowid", "oid") if each not in taken), "")
+        if "usingfts" in definition:  # its row ids often refer to another table, so they count as a key
+            columns, rowid = [rowid, *columns], ""
+        elif virtual or lacks_rowid or db.execute(_HAS_ROWID_COLUMN, [name]).fetchone()[0]:
+            rowid = ""
+        tables.append(_Table(name, columns, rowid))
+    return tables, indexes
+
+
+def _count_if_shared(table: _Table, files: Mapping[int, Path], report: Callable[[], None]) -> int | None:
+    """Return the number of a table's rows if every shard has the same ones, in any order; otherwise None."""
+
+    def count(db: sqlite3.Connection) -> int:
+        """Return the number of rows."""
+        return int(db.execute(f"select count(*) from {quoted(table.name)}").fetchone()[0])
+
+    def checksum(db: sqlite3.Connection) -> int:
+        """Return the sum of the rows' hashes. SQL would take 1 for 1.0, and follow collations."""
+        db.text_factory = bytearray
+        rows = db.execute(f"select {', '.join(table.columns)} from {quoted(table.name)}")
+        return sum(xxh3_128_intdigest(repr(row).encode()) for row in rows)
+
+    results = []
+    for measure in count, checksum:
+        for place, file in enumerate(files.values()):
+            report()
+            with closing(sqlite3.connect(file)) as db, reporting(db, report):
+                result = measure(db)
+            if not place:
+                results.append(result)
+            elif result != results[-1]:
+                return None
+    return results[0]
+
+
+@contextmanager
+def _without_triggers(db: sqlite3.Connection) -> Iterator[None]:
+    """Drop the triggers during the block, because the shards already hold what they have written."""
+    order = db.execute(SCHEMA_ORDER).fetchall()
+    triggers = db.execute("select name, sql from sqlite_schema where type = 'trigger' order by rowid").fetchall()
+    for name, _ in triggers:
+        db.execute(f"drop trigger {quoted(name)}")
+    yield
+    for _, sql in triggers:
+        db.execute(sql)
+    sort_schema(db, order)
+
+
+def _add_rows(db: sqlite3.Connection, table: _Table) -> None:
+    """Add the rows of the attached shard. They keep their hidden row ids unless one of those is taken."""
+    name, columns, rowid = quoted(table.name), table.columns, table.rowid
+    if (
+        rowid
+        and not db.execute(
+            f"select 1 from other.{name} a join main.{name} b on a.{rowid} = b.{rowid} limit 1"
+        ).fetchall()
+    ):
+        columns = [rowid, *columns]
+    listed, order = ", ".join(columns), f"order by {rowid}" if rowid else ""
+    # ABORT overrides a table's ON CONFLICT REPLACE or IGNORE, which would lose a row.
+    db.execute(f"insert or abort into main.{name} ({listed}) select {listed} from other.{name} {order}")

@@ -1,0 +1,70 @@
+"""Runs the statement of `aegis sql` on a connection that can't write."""
+
+import sqlite3
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from aegis_replication._base.sqlite_files import error_code
+from aegis_replication.errors import CommandFailed
+from aegis_replication.sqlite._connection import GuardedConnection
+from aegis_replication.sqlite._statements import parse
+from aegis_replication.state_machine._sql_query import BYTES_MAX, ROWS_MAX, SQL_FAILED, SqlResult
+
+_WRITING_VERBS: Final = frozenset((
+    "alter", "analyze", "attach", "begin", "commit", "create", "delete", "detach", "drop", "end", "insert", "reindex",
+    "release", "replace", "rollback", "savepoint", "update", "vacuum",
+))  # fmt: skip
+_ACTING_PRAGMAS: Final = "incremental_vacuum", "optimize", "shrink_memory", "wal_checkpoint"
+_RAW_TABLES: Final = "sqlite_dbpage", "sqlite_stmt"  # they would show the contents of the node's tables
+_ONLY_READS: Final = "`aegis sql` only reads: send a command of your engine to change rows or tables"
+_TOO_LARGE: Final = (
+    f"the result exceeds {ROWS_MAX:,} rows or {BYTES_MAX // 2**20} MiB in one shard: add LIMIT, select less, or use "
+    "`aegis export app.db`"
+)
+
+
+def run_sql(db: GuardedConnection, sql: str) -> SqlResult:
+    """Return the rows of a statement, within a query's handler. Raises CommandFailed."""
+    if parse(sql).verb in _WRITING_VERBS:
+        raise CommandFailed(SQL_FAILED, _ONLY_READS)
+    db.row_factory, db.text_factory = None, partial(bytes.decode, errors="backslashreplace")
+    sqlite3.Connection.set_authorizer(db, partial(_authorize, db))  # this also expires the cached statements
+    try:
+        return _fetch(db.execute(sql))
+    except (sqlite3.Error, ValueError) as error:
+        if db.fault or error_code(error) == sqlite3.SQLITE_INTERRUPT:
+            raise
+        raise CommandFailed(SQL_FAILED, _explain(str(error))) from None
+    finally:
+        sqlite3.Connection.set_authorizer(db, db._authorize)
+
+
+def _fetch(cursor: sqlite3.Cursor) -> SqlResult:
+    """Return all rows. Raises CommandFailed if they exceed a limit."""
+    if not cursor.description:
+        raise CommandFailed(SQL_FAILED, "this is no query: give one, such as `select name from sqlite_schema`")
+    rows, size_bytes = [], 0
+    for row in cursor:
+        rows.append(row)
+        if (size_bytes := size_bytes + len(msgspec.msgpack.encode(row))) > BYTES_MAX or len(rows) > ROWS_MAX:
+            raise CommandFailed(SQL_FAILED, _TOO_LARGE)
+    return SqlResult([each[0] for each in cursor.description], rows)
+
+
+def _authorize(db: GuardedConnection, action: int, first: str | None, *rest: Any) -> int:
+    """Refuse what any query's handler may not do, and also the node's own tables, which hold clients' results."""
+    name = (first or "").lower()
+    if action == sqlite3.SQLITE_READ and (name.startswith("aegis_") or name in _RAW_TABLES):
+        db._refuse(f"{name} belongs to the node: read your own tables")
+    if action == sqlite3.SQLITE_PRAGMA and name in _ACTING_PRAGMAS:
+        db._refuse(_ONLY_READS)
+    return db._authorize(action, first, *rest)
+
+
+def _explain(message: str) -> str:
+    """Return an error's message in the terms of the command line."""
+    if "one statement at a time" in message:
+        return "this has several statements: give one at a time"
+    return _ONLY_READS if "can't write" in message or message.startswith("omit pragma") else message
