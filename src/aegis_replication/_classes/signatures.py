@@ -5,16 +5,18 @@ have one type on its class and another on an instance. So an async proxy is decl
 method returns a coroutine, and a blocking proxy as an instance, where it returns its result.
 """
 
-from collections.abc import Coroutine
-from typing import Annotated, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from aegis_replication._base.options import ReadLevel, ReadReplica
+from aegis_replication.state_machine._requests import Command
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Owner = TypeVar("Owner")
 Owner_contra = TypeVar("Owner_contra", contravariant=True)
 Result_co = TypeVar("Result_co", covariant=True)
+Request_co = TypeVar("Request_co", covariant=True)
 Reply_co = TypeVar("Reply_co", covariant=True)
 
 AsyncProxy: TypeAlias = type[Owner]
@@ -45,15 +47,41 @@ class MethodCall(Protocol[Owner_contra, P, Result_co, Reply_co]):
     ) -> Reply_co: ...
 
 
-class MarkedMethod(Protocol[P, Result_co]):
+class RequestableCall(
+    MethodCall[Owner_contra, P, Result_co, Reply_co], Protocol[Owner_contra, P, Result_co, Reply_co, Request_co]
+):
+    """A marked method as an attribute of its class."""
+
+    def request(self, *args: P.args, **kwargs: P.kwargs) -> Request_co:
+        """Return a call of an engine's method as a Command or Query."""
+        ...
+
+
+class MarkedMethod(Protocol[P, Result_co, Request_co]):
     """The result of @command and @query."""
+
+    def request(self, *args: P.args, **kwargs: P.kwargs) -> Request_co:
+        """Return a call of an engine's method as a Command or Query, within the body of its class."""
+        ...
 
     @overload
     def __get__(
         self, machine: None, owner: type[Owner], /
-    ) -> MethodCall[Owner, P, Result_co, Coroutine[Any, Any, Result_co]]: ...
+    ) -> RequestableCall[Owner, P, Result_co, Coroutine[Any, Any, Result_co], Request_co]: ...
     @overload
     def __get__(self, machine: Owner, owner: type[Owner], /) -> MethodCall[Owner, P, Result_co, Result_co]: ...
+
+
+class CommandMark(Protocol):
+    """The result of `command(adds_data=...)`."""
+
+    def __call__(self, method: Callable[Concatenate[Any, P], R], /) -> MarkedMethod[P, R, Command[R]]: ...
+
+
+class Engine(Protocol):
+    """An SQLiteEngine, which a client doesn't import."""
+
+    schema: str
 
 
 class AsyncCall(Generic[Owner]):

@@ -21,6 +21,24 @@ def is_field_info(value: Any) -> bool:
     return type(value).__module__ == "pydantic.fields"
 
 
+def is_constraint(metadata: Any) -> bool:
+    """Return whether `metadata` is an object of pydantic or annotated_types, such as `Field(gt=0)`."""
+    return type(metadata).__module__.startswith(("pydantic.", "annotated_types"))
+
+
+def is_pydantic_rule(part: Any) -> bool:
+    """Return whether a part of an annotation has a meaning for pydantic that msgspec ignores."""
+    cls = get_origin(part) or part
+    if isinstance(cls, type):
+        return hasattr(cls, "__pydantic_validator__") and not is_model(cls)
+    return is_constraint(part) or hasattr(part, "__get_pydantic_core_schema__")
+
+
+def has_pydantic_rules(hint: Any) -> bool:
+    """Return whether `hint` contains such a part outside of pydantic's models."""
+    return any(map(is_pydantic_rule, parts_of(hint, in_models=False)))
+
+
 def field_types(hint: Any) -> dict[str, Any] | None:
     """Return the annotation of each field of a class, with its type arguments applied; None if it has no fields."""
     cls: Any = get_origin(hint) or hint

@@ -2,7 +2,7 @@
 
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -45,6 +45,7 @@ class _Block(threading.local):
     db: Any = None  # the handler's connection
     resources: ExitStack | None = None
     is_connected = False
+    detached: Sequence[object] = ()  # the objects of the handler's last block, once that has ended
 
 
 _block: Final = _Block()
@@ -53,7 +54,8 @@ _block: Final = _Block()
 class SQLAlchemyEngine(RecordedSQLiteEngine):
     """An `SQLiteEngine` whose handlers use SQLAlchemy. This base is experimental.
 
-    A handler writes `with self.session() as session:`, and returns plain values. Leave `schema` empty, and make the
+    A handler writes `with self.session() as session:`, and returns plain values, or the objects for its declared
+    models of pydantic. Leave `schema` empty, and make the
     tables in a command that calls `run_alembic`. Set `session_class` to use SQLModel's sessions, or a `sessionmaker`.
     """
 
@@ -84,6 +86,8 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
             session.expire_on_commit = False
             session.commit()
             connection.commit()
+            objects = [*session]
+        _block.detached = objects
 
     def run_alembic(self, directory: str | Path, revision: str = "head", **options: Any) -> list[str]:
         """Apply the missing revisions up to `revision` to this shard, all or none, and return its heads.
@@ -104,6 +108,19 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
         """Return a request's handler with the checks of `_serve`."""
         return partial(self._serve, handler)
 
+    def _aegis_read_result(self, read: Callable[[], Any]) -> Any:
+        """Call `read`. If an object lacks an attribute, such as a lazy relationship, repeat that in a new session."""
+        try:
+            return read()
+        except ValueError:
+            if not (objects := _block.detached):
+                raise
+        with self.session() as session, session.no_autoflush:
+            session.add_all(objects)
+            result = read()
+            session.expunge_all()  # so that no change after the handler's block is saved
+        return result
+
     def _serve(self, handler: Callable[[Any], Any], request: object) -> Any:
         """Return the result of a request's handler. The usual mistakes raise here, while that still undoes it."""
         try:
@@ -114,6 +131,7 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
                 raise
             raise CommandFailed("NoTables", f"{getattr(error, 'orig', error)}; {_NO_TABLES}") from error
         finally:
+            _block.detached = ()
             if (resources := _block.resources) is not None:  # closing it later would roll back another request
                 resources.close()
                 raise RuntimeError("the handler has left a session open: write `with self.session() as session:`")

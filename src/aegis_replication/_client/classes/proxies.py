@@ -1,15 +1,19 @@
-"""Call the methods of a replicated StateMachine class by name, as if it were a local object."""
+"""Call the methods of a replicated class or of an engine by name, as if it were a local object."""
 
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from inspect import getattr_static
 from typing import Any, Generic, TypeVar
 
 from aegis_replication._classes.api import COMMAND_KIND, Method, StateMachine, method_of
+from aegis_replication._classes.signatures import Engine
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine._methods import marked_methods
 from aegis_replication.state_machine._requests import refuse_request_class
 
 Ask = Callable[..., Awaitable[Any]]
 M = TypeVar("M", bound=StateMachine)
+Replicated = TypeVar("Replicated", bound=StateMachine | Engine)
 
 
 def marked_method(function: Any, *, kind: str) -> Method:
@@ -103,3 +107,30 @@ class MachineProxy(Generic[M]):
 
 class InstanceProxy(MachineProxy[M]):
     """A proxy with a method for each command and query of one instance. See `Client.instance`."""
+
+
+class EngineProxy:
+    """A proxy with a method for each marked method of an SQLiteEngine. See `Client.machine`."""
+
+    def __init__(self, cls: type, call: Ask, query: Ask) -> None:
+        self._class, self._call, self._query = cls, call, query
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        if name.startswith("_") or (requests := _methods_of(self._class).get(name)) is None:
+            raise AttributeError(f"{self._class.__qualname__} has no method {name!r} with @command or @query")
+        ask = self._call if requests.is_command else self._query
+
+        async def asked(*args: Any, **kwargs: Any) -> Any:
+            """Replaced below by the docstring of the user's method."""
+            options = {each: kwargs.pop(each) for each in requests.options & kwargs.keys()} if kwargs else kwargs
+            return await ask(requests(*args, **kwargs), **options)
+
+        asked.__name__, asked.__doc__ = name, getattr(self._class, name).__doc__
+        vars(self)[name] = asked  # so that the next call doesn't come here
+        return asked
+
+    def __dir__(self) -> list[str]:
+        return [*_methods_of(self._class)]
+
+
+_methods_of = lru_cache(maxsize=256)(marked_methods)  # a program may make a proxy for each call

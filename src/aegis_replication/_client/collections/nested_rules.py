@@ -9,10 +9,11 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 from aegis_replication._values.annotations import (
     field_types,
+    has_pydantic_rules,
     is_field_info,
     is_model,
+    is_pydantic_rule,
     is_typed_dict,
-    parts_of,
     unaliased,
 )
 from aegis_replication._values.field_errors import FieldError, from_pydantic
@@ -20,22 +21,9 @@ from aegis_replication._values.field_errors import FieldError, from_pydantic
 QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
-def is_constraint(metadata: Any) -> bool:
-    """Return whether `metadata` is an object of pydantic or annotated_types, such as `Field(gt=0)`."""
-    return type(metadata).__module__.startswith(("pydantic.", "annotated_types"))
-
-
 def has_nested_rules(hint: Any) -> bool:
     """Return whether `hint` contains constraints or dataclasses of pydantic outside of its models."""
-    return any(map(_is_rule, parts_of(hint, in_models=False))) and find_spec("pydantic") is not None
-
-
-def _is_rule(part: Any) -> bool:
-    """Return whether a part of an annotation has a meaning for pydantic that msgspec ignores."""
-    cls = get_origin(part) or part
-    if isinstance(cls, type):
-        return hasattr(cls, "__pydantic_validator__") and not is_model(cls)
-    return is_constraint(part) or hasattr(part, "__get_pydantic_core_schema__")
+    return has_pydantic_rules(hint) and find_spec("pydantic") is not None
 
 
 class NestedRules:
@@ -98,7 +86,9 @@ class NestedRules:
                 object.__setattr__(owner, name, value.get_default(call_default_factory=True))
             elif name in validators:
                 self._run(validators[name], value, name)
-        if _is_rule(cls := type(owner)):  # a dataclass of pydantic, which may have validators and a configuration
+        if is_pydantic_rule(
+            cls := type(owner)
+        ):  # a dataclass of pydantic, which may have validators and a configuration
             options = {"by_name": True, "by_alias": False} if self._has_by_name else {}
             arguments = {
                 name if options else field.alias or name: getattr(owner, name)

@@ -8,8 +8,8 @@ import msgspec
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine._request_codecs import encode_request
 from aegis_replication.state_machine._shard_keys import EACH_ITEM, key_paths, keys_of
-from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.message import KeyedCall, OwnCall
 
 _COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
@@ -43,7 +43,7 @@ class Batch:
 
     def call_for(self, shard: Shard) -> OwnCall:
         """Return the part of `shard` in the envelope of a call with a key, which may run while the shard prunes."""
-        body = msgspec.Raw(encode_query(self.part_for(shard)))
+        body = msgspec.Raw(encode_request(self.part_for(shard)))
         return OwnCall(body) if shard.generation == 1 else KeyedCall(body)
 
     def _positions_in(self, shard: Shard) -> list[int]:

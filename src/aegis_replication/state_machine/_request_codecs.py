@@ -1,0 +1,111 @@
+"""Encodes an engine's requests and results, which may hold pydantic's models, and decodes a request of any class."""
+
+from collections.abc import Callable, Collection, Iterable
+from functools import lru_cache, partial
+from typing import Any, Final, Union
+
+import msgspec
+
+from aegis_replication._values.models import as_model, pack_model, unpack_model
+from aegis_replication.errors import UNDECODABLE
+from aegis_replication.state_machine._requests import (
+    METHOD_FIELD,
+    Command,
+    Query,
+    is_method_request,
+    models_in,
+    result_type,
+)
+from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.commands import as_sendable, encode_query
+
+_ANY_CALL: Final = dict[str, msgspec.Raw]
+_DEPLOY_FIRST: Final = "deploy an addition to all nodes before its callers"
+
+
+def encode_request(request: Any) -> bytes:
+    """Return a command or query as a client sends it. Raises TypeError or ValueError."""
+    return request_encoder(type(request))(request)
+
+
+def _request_encoder(kind: type) -> Callable[[Any], bytes]:
+    """Return the function that encodes the requests of `kind`."""
+    return _encoder_with(models) if (models := _models_of_request(kind)) else encode_query
+
+
+request_encoder: Callable[[type], Callable[[Any], bytes]] = lru_cache(maxsize=1024)(_request_encoder)
+
+
+def needs_recording(kind: type) -> bool:
+    """Return whether no log may hold the commands of `kind`, because their meaning changes with a deploy."""
+    return is_method_request(kind) or bool(_models_of_request(kind))
+
+
+def result_encoder(kind: type) -> Callable[[Any], msgspec.Raw] | None:
+    """Return the function that makes the declared models of a handler's result, and encodes it; None without models.
+
+    That function raises TypeError or ValueError.
+    """
+    if not (models := models_in(declared := result_type(kind))):
+        return None
+    encode = _encoder_with(models)
+    return lambda result: msgspec.Raw(encode(msgspec.convert(result, declared, dec_hook=as_model)))
+
+
+def union_of(kinds: Iterable[Any]) -> Any:
+    """Return the type of any of these requests. msgspec can't tell maps from arrays by tag, so a method's is a dict."""
+    return Union[tuple(_ANY_CALL if is_method_request(kind) else kind for kind in kinds)]  # noqa: UP007
+
+
+def request_decoder(kinds: Collection[Any], *, in_session: bool = False) -> Callable[[Any], Any]:
+    """Return the function that decodes a request of one of `kinds`, or a SessionCommand around one."""
+
+    def decoder_for(body: Any) -> Callable[[Any], Any]:
+        """Return the decoder for requests of the type `body`."""
+        return msgspec.msgpack.Decoder(SessionCommand[body] if in_session else body, dec_hook=unpack_model).decode
+
+    decode_first = decoder_for(union_of(kinds))
+    if not (methods := (*filter(is_method_request, kinds),)):
+        return decode_first
+    decode_call = decoder_for(Union[methods])  # noqa: UP007
+
+    def decode(encoded: Any) -> Any:
+        """Decode a request, and once more if it is a method's."""
+        found = decode_first(encoded)
+        return decode_call(encoded) if type(found.body if in_session else found) is dict else found
+
+    return decode
+
+
+def explain_bad_call(encoded: bytes, kinds: Iterable[Any], engine: str, role: str) -> str:
+    """Say why a method's request is none of `kinds`, which have the `role` "command" or "query"; "" if it's another."""
+    try:
+        name = msgspec.msgpack.decode(msgspec.msgpack.decode(encoded, type=_ANY_CALL)[METHOD_FIELD], type=str)
+    except (*UNDECODABLE, KeyError):
+        return ""
+    methods = {kind.__struct_config__.tag: kind for kind in kinds if is_method_request(kind)}
+    if name not in methods:
+        known = ", ".join(methods) or "none"
+        return f"the {engine} engine has no @{role} method {name!r:.80} (it has {known}): {_DEPLOY_FIRST}"
+    try:
+        msgspec.msgpack.decode(encoded, type=methods[name], dec_hook=unpack_model)
+    except Exception as error:  # of a validator, too
+        cure = _DEPLOY_FIRST if "unknown field" in str(error) else "correct the call"
+        return f"{methods[name].__name__}: {str(error).replace('`$.', '`')}: {cure}. Nothing was done"
+    return ""
+
+
+def _models_of_request(kind: type) -> frozenset[type]:
+    """Return the models that the fields of an engine's request declare."""
+    return models_in(kind) if issubclass(kind, Command | Query) else frozenset()
+
+
+def _encoder_with(models: frozenset[type]) -> Callable[[Any], bytes]:
+    """Return a function that encodes values with these models."""
+    return msgspec.msgpack.Encoder(enc_hook=partial(_as_sent, models)).encode
+
+
+def _as_sent(models: frozenset[type], value: Any) -> Any:
+    """Return a value that msgspec can't encode as one that it can. A model counts as its nearest declared class."""
+    declared = next((each for each in type(value).__mro__ if each in models), None)
+    return as_sendable(value) if declared is None else pack_model(declared, value)

@@ -1,0 +1,211 @@
+"""Arguments and results may be models of pydantic, which arrive equal or are refused."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from itertools import count
+from sqlite3 import Row
+from types import SimpleNamespace
+from typing import Literal
+
+import pytest
+from pydantic import BaseModel, Field, SecretStr, create_model, field_validator
+
+import aegis_replication as aegis
+from aegis_replication.sqlite import SQLiteEngine
+from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, handles
+from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
+
+numbers = count()
+
+
+class Line(BaseModel):
+    unit_price: Decimal = Field(alias="unitPrice")
+    note: str | None = None
+    number: int = Field(default_factory=lambda: next(numbers))
+
+
+class Order(BaseModel):
+    kind: Literal["order"] = "order"
+    lines: list[Line] = []
+    by_name: dict[str, Line] = {}
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+@dataclass
+class Parcel:
+    orders: list[Order]
+    spare: Line | None = None
+
+
+class Echo(Command[Parcel], frozen=True, tag=1):
+    parcel: Parcel
+
+
+class Shop(SQLiteEngine):
+    kind = "shop"
+    schema = "create table t (v)"
+
+    def configure(self, db):
+        db.row_factory = Row
+
+    @handles(Echo)
+    def echo(self, command):
+        return command.parcel
+
+    @aegis.command
+    def load(self, lines: dict[ShardKey[str], Line]) -> list[Line]:
+        return [*lines.values()]
+
+    @aegis.command
+    def save(self, line: Line) -> None:
+        self.db.execute("insert into t values (?)", [line.note])
+
+    @aegis.command
+    def log_in(self, login: Login | None = None) -> Login:
+        self.db.execute("insert into t values (1)")
+        return Login(password="hunter2")
+
+    @aegis.query
+    def lines(self) -> list[Line]:
+        return [SimpleNamespace(unit_price=1), {"unitPrice": 2}, *self.db.execute("select 3 as unit_price")]
+
+    @aegis.query
+    def rows(self) -> int:
+        return self.db.execute("select count(*) from t").fetchone()[0]
+
+
+@in_virtual_time
+async def test_nested_models_arrive_equal_with_the_fields_that_were_set():
+    order = Order(lines=[Line(unitPrice="1.10")], by_name={"a": Line(unitPrice=2, note=None)})
+    parcel = Parcel([order], Line(unitPrice=3))
+    async with running(Shop) as (_, db):
+        back = await db.call(Echo(parcel))
+
+    assert back == parcel
+    assert back.orders[0].model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
+    assert back.spare.model_fields_set == {"unit_price"}
+
+
+@in_virtual_time
+async def test_batch_divides_models_among_shards():
+    lines = {name: Line(unitPrice=1, note=name) for name in "abcdefgh"}
+    async with running(Shop, shards=2) as (_, db):
+        first, second = await db.call_batch(Shop.load.request(lines))
+
+    assert {each.note: each for each in first + second} == lines
+
+
+@in_virtual_time
+async def test_declared_model_is_made_of_an_object_a_dict_or_a_row():
+    async with running(Shop) as (_, db):
+        assert [each.unit_price for each in await db.machine(Shop).lines()] == [1, 2, 3]
+
+
+@in_virtual_time
+async def test_value_that_would_arrive_changed_is_refused_and_changes_nothing():
+    discounted = create_model("Discounted", __base__=Line, percent=(int, 5))
+    async with running(Shop) as (_, db):
+        shop = db.machine(Shop)
+
+        with pytest.raises(aegis.InvalidArgument, match=r"masks this secret.*Login.password"):
+            await shop.log_in(Login(password="hunter2"))
+        with pytest.raises(
+            aegis.CommandFailed, match=r"UnreadableResult: the result of Shop.log_in.*masks this secret"
+        ):
+            await shop.log_in()
+        with pytest.raises(aegis.InvalidArgument, match="Line lacks this field of Discounted"):
+            await shop.save(discounted(unitPrice=1))
+        with pytest.raises(aegis.InvalidCommand, match=r"Shop.save: Input should be a valid decimal"):
+            await shop.save({"unitPrice": "much"})
+        assert await shop.rows() == 0
+
+
+@in_virtual_time
+async def test_node_refuses_a_field_that_its_model_lacks_only_if_the_caller_has_set_it():
+    class NewerLine(Line):
+        percent: int = 0
+
+    class Newer(Shop):
+        @aegis.command
+        def save(self, line: NewerLine) -> None: ...
+
+    async with running(Shop) as (_, db):
+        await db.machine(Newer).save(NewerLine(unitPrice=1))
+
+        with pytest.raises(aegis.InvalidCommand, match=r"unknown field `percent`.*deploy an addition to all nodes"):
+            await db.machine(Newer).save(NewerLine(unitPrice=1, percent=5))
+        assert await db.machine(Shop).rows() == 1
+
+
+@in_virtual_time
+async def test_older_client_reads_a_result_with_a_new_field():
+    class OlderLine(BaseModel):
+        unit_price: Decimal
+
+    class Older(Shop):
+        @aegis.command
+        def load(self, lines: dict[ShardKey[str], Line]) -> list[OlderLine]: ...
+
+    async with running(Shop) as (_, db):
+        assert await db.machine(Older).load({"a": Line(unitPrice=1, note="new")}) == [OlderLine(unit_price=1)]
+
+
+@in_virtual_time
+async def test_validator_that_changes_its_mind_after_the_check_halts_nothing():
+    class Offer(BaseModel):
+        price: int
+
+        @field_validator("price")
+        @classmethod
+        def still_valid(cls, price):
+            assert next(validations) < valid_count, "has expired"
+            return price
+
+    class Offers(Shop):
+        @aegis.command
+        def accept(self, offer: Offer) -> None: ...
+
+    validations, valid_count = count(), 2  # in the client, and in the leader's check
+    async with running(Offers) as (_, db):
+        with pytest.raises(aegis.InvalidCommand, match=r"has become invalid.*has expired"):
+            await db.machine(Offers).accept(Offer.model_construct(price=1))
+        await db.machine(Offers).save(Line(unitPrice=1))
+
+
+@in_virtual_time
+async def test_key_within_a_model_is_refused_at_the_start():
+    class Keyed(BaseModel):
+        name: ShardKey[str]
+
+    class Keying(Shop):
+        @aegis.command
+        def put(self, keyed: Keyed) -> None: ...
+
+    with pytest.raises(aegis.InvalidArgument, match=r"Keying.put.keyed: ShardKey can't stand here"):
+        async with running(Keying):
+            pass
+
+
+@in_virtual_time
+async def test_any_engine_takes_models_in_queries_and_results():
+    class Twice(Query[list[Line]], frozen=True, tag=1):
+        line: Line
+
+    class Reveal(Command[Login], frozen=True, tag=2):
+        pass
+
+    class Plain(StorageEngine):
+        kind = "plain"
+        open = checkpoint = close = lambda self, directory=None: None
+        twice = handles(Twice)(lambda self, query: [query.line] * 2)
+        reveal = handles(Reveal)(lambda self, command: Login(password="hunter2"))
+
+    async with running(Plain) as (_, db):
+        assert await db.query(Twice(line := Line(unitPrice=1))) == [line, line]
+        with pytest.raises(aegis.UnreadableResult, match="masks this secret"):
+            await db.call(Reveal())
