@@ -87,7 +87,7 @@ def _check_definition(kind: str, name: str, sql: str, varying: set[str]) -> Iter
     enclosing: list[str] = []  # the word before each open parenthesis
     for place, word in enumerate(words):
         if word == ")":
-            enclosing.pop()
+            del enclosing[-1:]
         elif word in _LOCAL_MODIFIERS and not {*DATES}.isdisjoint(enclosing):
             yield f"{word} differs between replicas: store times in UTC"
         elif word == "(":

@@ -1,18 +1,26 @@
 """Tests of `aegis sql`, and of `aegis restore` and `aegis export` with SQLite files."""
 
 from contextlib import ExitStack
+from functools import partial
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from aegis_replication import sync
+from aegis_replication._core.auth.permissions import Permissions
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.storage_engines import handlers
 from aegis_replication.cli import exit_codes
 from aegis_replication.sqlite import SQLiteEngine
+from aegis_replication.state_machine._sql_query import SqlQuery
+from aegis_replication.state_machine.own import ENVELOPE_PREFIXES
 from aegis_replication.storage_engine import Command, StorageEngine, handles
 from tests.support.free_ports import addresses
 from tests.support.sqlite_clusters import Scripted, query, scripted
 from tests.support.sqlite_files import contents, write
-from tests.support.sqlite_votes import Vote, Votes
+from tests.support.sqlite_votes import Count, Vote, Votes
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -169,3 +177,13 @@ def test_only_an_admin_may_run_sql_or_export(aegis, serve, shards, monkeypatch, 
     assert aegis("query", "tests.support.sqlite_votes:Count", '{"name": "tea"}').code == 0
     for words in ("sql", "select 1"), ("export", str(tmp_path / "out.db")):
         assert "lacks the role admin" in aegis(*words).err
+
+
+@pytest.mark.parametrize("wrapper", [b"", IGNORING_LOCKS])
+@pytest.mark.parametrize("envelope", ENVELOPE_PREFIXES)
+def test_reader_is_denied_sql_in_every_envelope(wrapper, envelope):
+    reader = Mock(is_cluster_admin=False, read=Mock(has=lambda key: True))
+    check = partial(Permissions(has_keys=False, is_sharded=False).check, reader, wire.QUERY)
+
+    assert check(wrapper + envelope + msgspec.msgpack.encode(SqlQuery("select 1"))).status == wire.DENIED
+    assert check(wrapper + envelope + msgspec.msgpack.encode(Count("aegis sql"))) is None
