@@ -1,5 +1,6 @@
 """A storage engine whose handlers use SQLAlchemy or SQLModel, and whose tables Alembic changes. It is experimental."""
 
+import inspect
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -8,6 +9,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from aegis_replication import command
 from aegis_replication.errors import CommandFailed
 from aegis_replication.sqlite import RecordedSQLiteEngine
 from aegis_replication.state_machine.commands import encode_query
@@ -20,7 +22,7 @@ try:
     from alembic.script import Script, ScriptDirectory
     from alembic.script.revision import RevisionError
     from alembic.util import CommandError
-    from sqlalchemy import Connection, Engine, ExceptionContext, NullPool, create_engine, event, exc
+    from sqlalchemy import Connection, Engine, ExceptionContext, MetaData, NullPool, create_engine, event, exc
     from sqlalchemy.dialects import registry
     from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
     from sqlalchemy.orm import Session
@@ -34,7 +36,7 @@ __all__ = ["SQLAlchemyEngine"]
 # `binds` overrides that of a sessionmaker, which would send a model's writes to another database.
 _SESSION_OPTIONS: Final = {"binds": {}, "join_transaction_mode": "control_fully", "close_resets_only": False}
 _ANY_TABLE: Final = "select 1 from sqlite_schema where name not glob 'aegis_*' and name not glob 'sqlite_*' limit 1"
-_NO_TABLES: Final = "this shard has no tables yet: send the command that runs your revisions, with call_all"
+_NO_TABLES: Final = "this shard has no tables yet: call `upgrade`, or with shards, send it with call_all"
 _PLAIN_VALUES: Final = "nothing was changed: return plain values, such as tuple(row), or the fields of a model"
 _ONE_TRANSACTION: Final = "a revision is one transaction: omit commit(), rollback() and autocommit_block()"
 
@@ -55,12 +57,18 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
     """An `SQLiteEngine` whose handlers use SQLAlchemy. This base is experimental.
 
     A handler writes `with self.session() as session:`, and returns plain values, or the objects for its declared
-    models of pydantic. Leave `schema` empty, and make the
-    tables in a command that calls `run_alembic`. Set `session_class` to use SQLModel's sessions, or a `sessionmaker`.
+    models of pydantic. Leave `schema` empty, set `migrations`, and call `upgrade` to make the tables. Set
+    `session_class` to use SQLModel's sessions, or a `sessionmaker`.
     """
 
     session_class: Callable[..., Session] = Session
     """The class of the sessions, such as SQLModel's, or a `sessionmaker`."""
+
+    migrations: str | Path = ""
+    """The directory with Alembic's `versions`, for `upgrade`. A relative path starts at the file that sets it."""
+
+    target_metadata: MetaData | None = None
+    """The metadata of your models, whose naming convention then applies to the revisions that `upgrade` runs."""
 
     @property
     def db(self) -> sqlite3.Connection:
@@ -89,11 +97,28 @@ class SQLAlchemyEngine(RecordedSQLiteEngine):
             objects = [*session]
         _block.detached = objects
 
-    def run_alembic(self, directory: str | Path, revision: str = "head", **options: Any) -> list[str]:
-        """Apply the missing revisions up to `revision` to this shard, all or none, and return its heads.
+    @command
+    def upgrade(self, revision: str = "head") -> list[str]:
+        """Apply the missing revisions of `migrations` up to `revision` to one shard, all or none. Return its heads.
 
-        `directory` holds Alembic's `versions`. Its `env.py` isn't run, so pass any `options` of `context.configure`
-        here. Raises CommandFailed of the kind "NoRevision" or "RevisionFailed".
+            await db.machine(Shop).upgrade("0002")
+            await db.call_all(Shop.upgrade.request("0002"))  # with shards
+
+        Raises CommandFailed of the kind "NoRevision" or "RevisionFailed".
+        """
+        if not (directory := self.migrations):
+            raise CommandFailed(
+                "NoRevision", f'{type(self).__name__} names no revisions: set migrations = "migrations"'
+            )
+        if not Path(directory).is_absolute():
+            owner = next((each for each in type(self).__mro__ if vars(each).get("migrations")), type(self))
+            directory = Path(inspect.getfile(owner)).parent / directory
+        return self.run_alembic(directory, revision, target_metadata=self.target_metadata)
+
+    def run_alembic(self, directory: str | Path, revision: str = "head", **options: Any) -> list[str]:
+        """In a command: do as `upgrade`, with the revisions in `directory`.
+
+        Its `env.py` isn't run, so pass any `options` of `context.configure` here.
         """
         with _alembic_turns.take(self._aegis_record_progress), self.session() as session:
             try:

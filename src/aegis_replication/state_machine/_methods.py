@@ -94,9 +94,14 @@ def requests_of(member: object) -> MethodRequests | None:
 
 
 def marked_methods(cls: type) -> dict[str, MethodRequests]:
-    """Return the marked methods of a class by name. An override without a mark keeps that of its base."""
-    members = (item for base in reversed(cls.__mro__) for item in vars(base).items())
-    return {name: found for name, member in members if (found := requests_of(member))}
+    """Return the marked methods of a class by name. An override keeps its base's mark, unless it has `@handles`."""
+    marked: dict[str, MethodRequests] = {}
+    for name, member in (item for base in reversed(cls.__mro__) for item in vars(base).items()):
+        if found := requests_of(member):
+            marked[name] = found
+        elif name in marked and hasattr(member, "_handled"):
+            del marked[name]
+    return marked
 
 
 def arguments_of(request: msgspec.Struct) -> dict[str, Any]:

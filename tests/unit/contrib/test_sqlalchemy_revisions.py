@@ -1,12 +1,16 @@
 """Alembic's revisions are atomic in each shard, and safe to repeat."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.contrib.sqlalchemy import SQLAlchemyEngine
+from aegis_replication.storage_engine import Command, handles
+from aegis_replication.testing import check_machine
 from tests.support.orm import Empty, add_revision, upgrade
-from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query, until  # noqa: F401
+from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query  # noqa: F401
 from tests.support.sqlite_recorded import deployment
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -34,6 +38,70 @@ ADD_KEYS = """
         with op.batch_alter_table(table) as batch:
             batch.create_foreign_key(f"fk_{table}", parent, ["owner"], ["id"], ondelete="CASCADE")
 """
+
+
+class Upgrade(Command[list[str]], frozen=True, tag=9):
+    revision: str
+
+
+def wait_for_tables(engine):
+    if not engine.db.execute("select 1 from sqlite_schema where name = 't1'").fetchall():
+        raise aegis.NotYet("no tables")
+
+
+@pytest.mark.parametrize("entry_format", [15, 16])
+@in_virtual_time
+async def test_engine_that_names_its_migrations_needs_no_command_of_its_own(entry_format, tmp_path):
+    for number in 1, 2:
+        add_revision(tmp_path, number, f"op.execute('create table t{number} (v)')")
+    engine = type("Shop", (SQLAlchemyEngine,), {"kind": "shop", "migrations": tmp_path})
+
+    async with deployment(engine, format_highest=entry_format) as it:
+        assert await it.db.machine(engine).upgrade("r1") == ["r1"]
+        assert await it.db.machine(engine).upgrade() == ["r2"]
+        assert await it.rows("t2") == []
+
+
+@pytest.mark.long
+def test_check_machine_accepts_an_upgrade_that_rebuilds_a_parent(tmp_path):
+    add_revision(tmp_path, 1, FAMILY.format(action="on delete cascade"))
+    add_revision(tmp_path, 2, REBUILD)
+    engine = type("Family", (Empty,), {"migrations": tmp_path})
+    commands = [
+        engine.upgrade.request("r1"),
+        engine.upgrade.request(),
+        command("insert into parents (name) values (2)"),
+    ]
+
+    assert check_machine(engine, commands, [query("select sql from sqlite_schema where name = 'parents'")]) is None
+
+
+def test_relative_migrations_start_at_the_file_that_sets_them():
+    base = type("Base", (Empty,), {"migrations": "migrations", "run_alembic": lambda _, path, *more, **options: path})
+    subclass = type("Subclass", (base,), {"__module__": "tests.support.orm"})
+    base.__module__ = __name__
+
+    assert subclass().upgrade() == Path(__file__).with_name("migrations")
+
+
+@in_virtual_time
+async def test_upgrade_of_an_engine_without_migrations_is_refused():
+    async with deployment(Empty, size=1) as it:
+        with pytest.raises(aegis.CommandFailed, match="NoRevision: Empty names no revisions: set migrations"):
+            await it.db.machine(Empty).upgrade()
+
+
+@in_virtual_time
+async def test_own_handler_may_have_the_name_upgrade(tmp_path):
+    add_revision(tmp_path, 1, "op.execute('create table t1 (v)')")
+
+    class Shop(Empty):
+        @handles(Upgrade)
+        def upgrade(self, command):
+            return self.run_alembic(tmp_path, command.revision)
+
+    async with deployment(Shop, size=1) as it:
+        assert await it.db.call(Upgrade("r1")) == ["r1"]
 
 
 @in_virtual_time
@@ -94,11 +162,10 @@ async def test_leader_that_lacks_a_revision_refuses_the_upgrade(tmp_path):
 @in_virtual_time
 async def test_upgrade_can_be_a_periodic_command(tmp_path):
     add_revision(tmp_path, 1, "op.execute('create table t1 (v)')")
-    heads = []
-    periodic = command(lambda engine: heads.extend(engine.run_alembic(tmp_path)))
+    members = {"migrations": tmp_path, "periodic_commands": {SQLAlchemyEngine.upgrade.request(): 3600}}
 
-    async with deployment(type("Upgrading", (Empty,), {"periodic_commands": {periodic: 3600}}), size=1) as it:
-        await until(lambda: heads)
+    async with deployment(type("Upgrading", (Empty,), members), size=1) as it:
+        await it.db.query(query(wait_for_tables))
 
         assert await it.rows("alembic_version") == [("r1",)]
 
