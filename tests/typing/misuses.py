@@ -5,7 +5,7 @@ from aegis_replication import sync
 from aegis_replication.crdt import GCounter, LWWMap, ORMap, ORSet, PNCounter, Text
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import StorageEngine, handles
-from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec
+from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec, Votes
 
 
 def options() -> None:
@@ -129,3 +129,11 @@ async def engines(db: aegis.Client) -> str:
     handles(Order)  # wrong
     Find("one")  # wrong
     return (await db.query(Find(1))).item  # wrong
+
+
+async def methods_of_engines(db: aegis.Client, blocking: sync.Client) -> None:
+    await db.machine(Votes).vote(1)  # wrong
+    blocking.machine(Votes).vote("tea", times=2)  # wrong
+    blocking.machine(Votes).veto("tea")  # wrong
+    Votes.vote.request()  # wrong
+    await db.call_batch(Votes.count.request("tea"))  # wrong

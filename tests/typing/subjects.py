@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 import aegis_replication as aegis
+from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey
 
 
@@ -55,3 +56,18 @@ class Cancel(Command[int], frozen=True, tag=2):
 
 class Find(Query[Order | None], frozen=True, tag=3):
     number: int
+
+
+class Votes(SQLiteEngine):
+    @aegis.command(adds_data=True)
+    def vote(self, name: ShardKey[str], by: int = 1) -> int:
+        return self.count(name) + by
+
+    @aegis.command
+    def clear(self) -> None: ...
+
+    @aegis.query
+    def count(self, name: ShardKey[str]) -> int:
+        return len(name)
+
+    periodic_commands = {clear.request(): 60}  # noqa: RUF012

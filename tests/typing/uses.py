@@ -13,7 +13,7 @@ from aegis_replication import sync
 from aegis_replication.crdt import Bag, GCounter, LWWMap, MinRegister, ORMap, ORSet, PNCounter, Text
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import StorageEngine, handles
-from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec, Warehouse
+from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec, Votes, Warehouse
 
 UserId = NewType("UserId", int)
 
@@ -171,3 +171,13 @@ async def engines(db: aegis.Client, blocking: sync.Client, node: aegis.RaftNode,
     assert_type(await node.propose(Cancel(1)), int)
     assert_type(await node.read(Find(1), timeout=1), Order | None)
     assert_type(engine.change(Cancel(1)), int)
+
+
+async def methods_of_engines(db: aegis.Client, blocking: sync.Client) -> None:
+    assert_type(await db.machine(Votes).vote("tea", by=2), int)
+    assert_type(await db.machine(Votes).count("tea", consistency="one"), int)
+    assert_type(blocking.machine(Votes).vote("tea"), int)
+    assert_type(await db.call(Votes.vote, "tea"), int)
+    assert_type(await db.call(Votes.vote.request("tea"), key="tea"), int)
+    assert_type(await db.call_all(Votes.clear.request()), list[None])
+    assert_type(blocking.query_batch(Votes.count.request("tea")), list[int])

@@ -59,7 +59,7 @@ def test_saved_engine_is_served_restored_and_spread_and_survives_a_kill(project)
     until("the fourth node has a quarter of the replicas", lambda: replicas_on_fourth_node() == 12)
     project.processes[0].kill()
 
-    reader = f"{client.splitlines()[0]}\n    print(await db.query(Resolve('py')))"
+    reader = f"{client.splitlines()[0]}\n    print(await db.machine(Links).resolve('py'))"
     assert run_client(reader) == "https://www.python.org\n"
     assert run_shell(query) == '"https://www.python.org"\n'
     assert not any("Traceback" in log() for log in logs)

@@ -8,8 +8,9 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from pydantic import BaseModel
 
-from aegis_replication import Tls, sync
+from aegis_replication import Tls, command, sync
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import CommandFailed, OutcomeUnknown, PartlyApplied, Unavailable
@@ -75,6 +76,17 @@ class Counts(StorageEngine):
         return self.counts.total() / len(self.counts) if self.counts else float("nan")
 
 
+class Ballot(BaseModel):
+    name: str
+    count: int = 1
+
+
+class Ballots(Votes):
+    @command
+    def cast(self, ballot: Ballot, times: int = 1) -> list[Ballot]:
+        return [ballot] * times
+
+
 ADD, PAUSE, GRID, READ, MEAN = (f"{__name__}:{name}" for name in ("Add", "Pause", "Grid", "Read", "Mean"))
 ONE = '{"counts": {"é": 1}}'
 
@@ -118,6 +130,9 @@ def test_unreadable_standard_input_is_refused_with_its_cause(aegis, pipe, data, 
         (("call", READ), "use aegis query"),
         (("query", ADD), "use aegis call"),
         (("call", f"{ADD}s"), "has no Command 'Adds'"),
+        (("call", f"{__name__}:Ballots.close"), "has no Command 'Ballots.close'"),
+        (("query", f"{__name__}:Ballots.cast"), "use aegis call"),
+        (("call", f"{__name__}:Ballots.cast", '{"ballot": {"name": 1}}'), "valid string - at `$.name` - at `$.ballot`"),
         (("call", "Add"), "request 'Add': name a method"),
         (("call", ADD, "--key", "a", "--batch"), "only one"),
         (("demo", "--state-machine", "absent.py:Votes"), "there is no file"),
@@ -129,6 +144,18 @@ def test_wrong_arguments_are_refused_with_their_cause(aegis, words, cause):
 
     assert ran.code == exit_codes.USAGE
     assert cause in ran.err
+
+
+def test_method_takes_and_prints_models_as_json(aegis, serve):
+    with serve(state_machine=Ballots):
+        ran = aegis("call", f"{__name__}:Ballots.cast", '{"ballot": {"name": "tea"}}')
+
+    assert ran.json == [{"name": "tea", "count": 1}]
+
+
+def test_blocking_client_calls_a_method(serve):
+    with serve(state_machine=Ballots) as db:
+        assert db.machine(Ballots).cast(Ballot(name="tea"), times=2, timeout=60) == [Ballot(name="tea")] * 2
 
 
 def test_refusal_has_its_own_exit_code(aegis, serve):
