@@ -25,6 +25,7 @@ class Book(Base):
 class Author(Base):
     __tablename__ = "authors"
     name: Mapped[str] = mapped_column(primary_key=True)
+    city: Mapped[str] = mapped_column(default="London")
     books: Mapped[list[Book]] = relationship()
 
 
@@ -34,20 +35,21 @@ class BookOut(BaseModel):
 
 class AuthorOut(BaseModel):
     name: str
+    city: str
     books: list[BookOut]
 
 
 class Library(SQLAlchemyEngine):
     kind = "library"
-    schema = "create table authors (name primary key); create table books (title primary key, author)"
+    schema = "create table authors (name primary key, city); create table books (title primary key, author)"
 
     @aegis.command
-    def add(self, name: str, title: str, *, shown_as: str = "") -> AuthorOut:
+    def add(self, name: str, title: str, *, later_city: str = "") -> AuthorOut:
         with self.session() as session:
             session.add_all([author := Author(name=name), Book(title=title, author=name)])
             session.commit()  # expires them
-        if shown_as:
-            author.name = shown_as
+        if later_city:
+            author.city = later_city
         return author
 
     @aegis.command
@@ -62,7 +64,7 @@ class Library(SQLAlchemyEngine):
             return session.scalars(select(Author)).all()
 
 
-ADA = AuthorOut(name="ada", books=[BookOut(title="Notes")])
+ADA = AuthorOut(name="ada", city="London", books=[BookOut(title="Notes")])
 
 
 @in_virtual_time
@@ -74,7 +76,7 @@ async def test_result_loads_its_expired_attributes_and_lazy_relationships():
 @in_virtual_time
 async def test_change_of_an_object_after_its_block_is_not_saved():
     async with running(Library) as (_, db):
-        await db.machine(Library).add("ada", "Notes", shown_as="Ada")
+        await db.machine(Library).add("ada", "Notes", later_city="Paris")
 
         assert await db.machine(Library).authors() == [ADA]
 
