@@ -143,6 +143,19 @@ async def test_wrong_call_gets_one_clear_error():
         assert await votes.total() == 0
 
 
+@in_virtual_time
+async def test_role_read_may_call_only_query_methods():
+    async with running(Votes) as (cluster, db):
+        root = cluster.client(token=await db.add_user("root", "admin"))
+        reader = cluster.client(token=await root.add_user("reader", "read"))
+
+        with pytest.raises(aegis.PermissionDenied):
+            await reader.machine(Votes).vote("tea")
+        with pytest.raises(aegis.InvalidArgument, match="no @query method 'vote'"):
+            await reader.query(Votes.vote.request("tea"))
+        assert await reader.machine(Votes).total() == 0
+
+
 class Older(Accounts):
     @aegis.command
     def tip(self, name: str) -> None:
