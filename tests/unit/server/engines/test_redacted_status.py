@@ -105,7 +105,7 @@ async def test_failed_copy_for_a_backup_is_redacted(tmp_path):
 async def test_failed_digest_is_redacted():
     async with secured(Digested) as setup:
         setup.broken.add("digest")
-        setup.node.replica().commands.tasks.comparable_pieces()
+        setup.node.replica().commands.tasks.digest_part(b"")
         await add(setup.db, 1)
 
         await check_status(setup)
