@@ -93,6 +93,29 @@ def test_merge_fires_no_trigger_and_keeps_indexes_counters_and_definitions(tmp_p
     assert contents(file)[::2] == contents(write(tmp_path / "plain.db", schema))[::2]
 
 
+@pytest.mark.long
+def test_merge_keeps_the_rows_of_a_table_that_is_named_like_a_shadow_of_its_index(tmp_path):
+    schema = """
+        create table docs_content (id integer primary key, v);
+        create virtual table docs using fts5(v, /* no copy */ content = 'docs_content', content_rowid=id)
+    """
+
+    file, _ = merged(tmp_path, schema, *(f"insert into docs_content values ({each}, 'tea')" for each in (1, 2)))
+
+    for source in "docs_content", "docs('tea')":
+        assert read(file, f"select rowid from {source} order by 1") == [(1,), (2,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("module", ['"fts5"(v, l)', "[FTS4] (v, l)", 'fts4(v, languageid="l")'])
+def test_merge_keeps_the_row_ids_and_languages_of_a_full_text_table(tmp_path, module):
+    scripts = (f"insert into t (rowid, v, l) values ({each}, 'tea', 3)" for each in (10, 20))
+
+    file, _ = merged(tmp_path, f"create virtual table t using {module}", *scripts)
+
+    assert read(file, "select rowid, l from t order by 1") == [(10, 3), (20, 3)]
+
+
 @pytest.mark.parametrize(
     ("schema", "second", "expected"),
     [

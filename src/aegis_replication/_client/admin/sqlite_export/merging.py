@@ -4,6 +4,7 @@ A table with the same rows in every shard is *shared*, and is kept once. Of any 
 repeated key refuses the export.
 """
 
+import re
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -19,9 +20,9 @@ from aegis_replication.errors import InvalidArgument
 _DEFINITIONS: Final = (
     "select type, name, sql from sqlite_schema union select 'pragma', 'user_version', * from pragma_user_version"
 )
-_TABLES: Final = """select name, wr, iif(t.type = 'virtual', lower(sql), '')
+_TABLES: Final = """select name, t.type, wr, iif(t.type = 'virtual', lower(sql), '')
     from pragma_table_list as t join sqlite_schema as s using (name)
-    where schema = 'main' and t.type in ('table', 'virtual') and s.type = 'table' and name not glob 'sqlite_*'"""
+    where schema = 'main' and s.type = 'table' and name not glob 'sqlite_*'"""
 _HAS_ROWID_COLUMN: Final = """select exists (select 1 from pragma_table_info(?1) where pk)
     and not exists (select 1 from pragma_index_list(?1) where origin = 'pk')"""
 _MERGE_SEQUENCES: Final = """
@@ -30,6 +31,9 @@ _MERGE_SEQUENCES: Final = """
     update main.sqlite_sequence as own
         set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
 """
+_COMMENT: Final = re.compile(r"('[^']*')|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_MODULE: Final = re.compile(r"""\busing\W+(\w+)""")
+_OPTION: Final = re.compile(r"""[(,]\s*(\w+)\s*=\s*["'`\[]?([^"'`\],)]*)""")
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
 
 
@@ -134,13 +138,18 @@ def _require_same_tables(db: sqlite3.Connection, files: Mapping[int, Path]) -> N
 def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
     """Return the tables that hold rows, and the full-text indexes on other tables. Raises InvalidArgument."""
     tables, indexes = [], []
-    shadows = {name for (name,) in db.execute("select name from pragma_table_list where type = 'shadow'")}
-    for name, lacks_rowid, virtual in sorted(db.execute(_TABLES)):
-        definition = "".join(virtual.split())
-        if any(f"using{module}" in definition for module in ("fts5vocab", "fts4aux", "fts3tokenize", "dbstat")):
+    listed = [
+        (name, kind, lacks_rowid, *_module_of(sql)) for name, kind, lacks_rowid, sql in sorted(db.execute(_TABLES))
+    ]
+    # SQLite tells a shadow table by its name alone, but an index on another table has none for its content.
+    false_shadows = {f"{name.lower()}_content" for name, *_, options in listed if "content" in options}
+    for name, kind, lacks_rowid, module, options in listed:
+        if kind == "shadow" and name.lower() not in false_shadows:
+            continue
+        if module in ("fts5vocab", "fts4aux", "fts3tokenize", "dbstat"):
             continue  # it only shows other tables
-        if "usingfts" in definition and f"{name}_content" not in shadows:
-            if "content=''" in definition or 'content=""' in definition:
+        if module.startswith("fts") and "content" in options:
+            if not options["content"]:
                 raise _refusal(f"the full-text table {name} doesn't store its text")
             indexes.append(name)
             continue
@@ -148,12 +157,20 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
             found = db.execute("select name, hidden from pragma_table_xinfo(?)", [name]).fetchall()
         columns, taken = [quoted(each) for each, hidden in found if not hidden], {each.lower() for each, _ in found}
         rowid = next((each for each in ("_rowid_", "rowid", "oid") if each not in taken), "")
-        if "usingfts" in definition:  # its row ids often refer to another table, so they count as a key
+        if module.startswith("fts"):  # its row ids often refer to another table, so they count as a key
             columns, rowid = [rowid, *columns], ""
-        elif virtual or lacks_rowid or db.execute(_HAS_ROWID_COLUMN, [name]).fetchone()[0]:
+            if "languageid" in options:  # a hidden column
+                columns.append(quoted(options["languageid"]))
+        elif module or lacks_rowid or db.execute(_HAS_ROWID_COLUMN, [name]).fetchone()[0]:
             rowid = ""
         tables.append(_Table(name, columns, rowid))
     return tables, indexes
+
+
+def _module_of(sql: str) -> tuple[str, dict[str, str]]:
+    """Return the module and the options in a virtual table's definition, without their quotes; none for ""."""
+    found = _MODULE.search(sql := _COMMENT.sub(r"\1 ", sql))
+    return found[1] if found else "", {name: value.strip() for name, value in _OPTION.findall(sql)}
 
 
 def _count_if_shared(table: _Table, files: Mapping[int, Path], report: Callable[[], None]) -> int | None:
