@@ -113,6 +113,24 @@ def it(tmp_path):
 # --- what is kept ---
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "body",
+    [
+        "id integer primary key, n",
+        "id integer primary key autoincrement, n",
+        "id INTEGER NOT NULL, n, PRIMARY KEY (id)",
+    ],
+)
+def test_key_that_becomes_a_big_integer_still_gets_its_ids_from_sqlite(it, body):
+    it.run(f"create table t ({body}); insert into t values (5, 1)")
+
+    it.upgrade(batch("t", "alter_column('id', type_=sa.BigInteger)"))
+    it.run("insert into t (n) values (2)")
+
+    assert it.read("select * from t") == [(5, 1), (6, 2)]
+
+
 @pytest.mark.parametrize(
     "body",
     [
