@@ -59,8 +59,9 @@ class RoundTrip:
         self._trusts_equality = not is_ambiguous and not any(map(_has_own_equality, parts))
         # A generated `__eq__` can't be told from one that a dataclass defines, so theirs is never used. For those whose
         # fields can be compared with `==`, these functions return the fields, which is as fast.
-        classes = {_class_of(each) for each in parts if is_dataclass(_class_of(each))}
-        nested = {_class_of(each) for each in parts if _class_of(each) in classes and _nests_own_equality(each)}
+        hints = [each for each in parts if isinstance(_class_of(each), type)]  # metadata may be unhashable
+        classes = {_class_of(each) for each in hints if is_dataclass(_class_of(each))}
+        nested = {_class_of(each) for each in hints if _class_of(each) in classes and _nests_own_equality(each)}
         flat = () if is_ambiguous else classes - nested
         self._field_getters = {cls: attrgetter(*names) for cls in flat if (names := _compared_fields(cls))}
 

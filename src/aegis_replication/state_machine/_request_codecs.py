@@ -6,7 +6,7 @@ from typing import Any, Final, Union
 
 import msgspec
 
-from aegis_replication._values.models import as_model, pack_model, unpack_model
+from aegis_replication._values.models import as_model, pack_argument, pack_model, unpack_model
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._requests import (
     METHOD_FIELD,
@@ -30,7 +30,7 @@ def encode_request(request: Any) -> bytes:
 
 def _request_encoder(kind: type) -> Callable[[Any], bytes]:
     """Return the function that encodes the requests of `kind`."""
-    return _encoder_with(models) if (models := _models_of_request(kind)) else encode_query
+    return _encoder_with(models, pack_argument) if (models := _models_of_request(kind)) else encode_query
 
 
 request_encoder: Callable[[type], Callable[[Any], bytes]] = lru_cache(maxsize=1024)(_request_encoder)
@@ -48,7 +48,7 @@ def result_encoder(kind: type) -> Callable[[Any], msgspec.Raw] | None:
     """
     if not (models := models_in(declared := result_type(kind))):
         return None
-    encode = _encoder_with(models)
+    encode = _encoder_with(models, pack_model)
     return lambda result: msgspec.Raw(encode(msgspec.convert(result, declared, dec_hook=as_model)))
 
 
@@ -100,12 +100,12 @@ def _models_of_request(kind: type) -> frozenset[type]:
     return models_in(kind) if issubclass(kind, Command | Query) else frozenset()
 
 
-def _encoder_with(models: frozenset[type]) -> Callable[[Any], bytes]:
+def _encoder_with(models: frozenset[type], pack: Callable[[type, Any], Any]) -> Callable[[Any], bytes]:
     """Return a function that encodes values with these models."""
-    return msgspec.msgpack.Encoder(enc_hook=partial(_as_sent, models)).encode
+    return msgspec.msgpack.Encoder(enc_hook=partial(_as_sent, models, pack)).encode
 
 
-def _as_sent(models: frozenset[type], value: Any) -> Any:
+def _as_sent(models: frozenset[type], pack: Callable[[type, Any], Any], value: Any) -> Any:
     """Return a value that msgspec can't encode as one that it can. A model counts as its nearest declared class."""
     declared = next((each for each in type(value).__mro__ if each in models), None)
-    return as_sendable(value) if declared is None else pack_model(declared, value)
+    return as_sendable(value) if declared is None else pack(declared, value)

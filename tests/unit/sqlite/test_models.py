@@ -91,6 +91,57 @@ async def test_nested_models_arrive_equal_with_the_fields_that_were_set():
     assert back.spare.model_fields_set == {"unit_price"}
 
 
+def echoing(model):
+    class Echoing(Shop):
+        @aegis.command
+        def back(self, value: model) -> model:
+            return value
+
+    return Echoing
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_model_with_fields_of_sqlmodel_arrives_equal():
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Hero(sqlmodel.SQLModel):
+        name: str = sqlmodel.Field(index=True, max_length=9)
+
+    async with running(engine := echoing(Hero)) as (_, db):
+        assert await db.machine(engine).back(Hero(name="Ada")) == Hero(name="Ada")
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_argument_with_a_filled_relationship_of_sqlmodel_is_refused():
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Base(sqlmodel.SQLModel, registry=sqlmodel.main.registry()):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+
+    class Player(Base, table=True):
+        team: int | None = sqlmodel.Field(default=None, foreign_key="team.id")
+
+    class Team(Base, table=True):
+        players: list[Player] = sqlmodel.Relationship()
+
+    async with running(engine := echoing(Team)) as (_, db):
+        assert (await db.machine(engine).back(Team(id=1))).id == 1
+        with pytest.raises(aegis.InvalidArgument, match=r"a relationship isn't sent.*Team.players"):
+            await db.machine(engine).back(Team(players=[Player()]))
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_dict_in_place_of_a_model_keeps_its_bytes_and_infinities():
+    config = {"ser_json_inf_nan": "constants"}
+    model = create_model("Sample", __config__=config, data=(bytes, b""), limits=(list[float | None], []))
+    async with running(engine := echoing(model)) as (_, db):
+        assert (await db.machine(engine).back({"data": b"ab"})).data == b"ab"
+        assert (await db.machine(engine).back({"limits": [float("inf")]})).limits == [float("inf")]
+
+
 @in_virtual_time
 async def test_batch_divides_models_among_shards():
     lines = {name: Line(unitPrice=1, note=name) for name in "abcdefgh"}
