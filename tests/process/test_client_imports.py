@@ -35,7 +35,7 @@ ALLOWED = {
     "_core.sharding": "engine_batches",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
-    "queue_layout txn _requests _shard_keys",
+    "queue_layout txn _methods _request_codecs _requests _shard_keys",
     "_keys.instances": "classes encoded messages patches",
     "_classes": "api containers fields identities journal local_times lost_attributes ordered_sets records shapes "
     "signatures state_containers state_round_trip type_forms",

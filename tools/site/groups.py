@@ -15,7 +15,7 @@ GROUPS = {
             "machine call query call_all query_all call_batch query_batch instance instances delete_instance"
         ),
         "Use CRDT objects": "crdt crdts export_crdts import_crdts",
-        "Inspect and manage the cluster": "status manage shard_map shard_of cluster_settings set_lease",
+        "Inspect and manage the cluster": "status manage shard_map shard_of cluster_settings set_lease choose_copy",
         "Change members": "members add_node promote demote remove_node replace_node set_address transfer_leader",
         "Back up and recover": "backup export_sqlite unsettled_transactions resolve_transaction recover_resources",
         "Manage users": "users add_user remove_user add_token revoke_token grant_role revoke_role remove_all_users",

@@ -100,7 +100,7 @@ def _needs_side_files(source: Path) -> bool:
 def _copy_pages(source: Path, copy: Path, on_step: OnStep) -> None:
     """Copy a database that another program may be using."""
     with (
-        closing(sqlite3.connect(f"{source.as_uri()}?mode=ro", _LOCK_SECONDS, uri=True)) as view,
+        closing(sqlite3.connect(f"{source.as_uri()}?mode=ro", timeout=_LOCK_SECONDS, uri=True)) as view,
         closing(sqlite3.connect(copy)) as db,
     ):
         view.executescript("begin; select count(*) from sqlite_schema")  # only a read fixes the view

@@ -114,6 +114,7 @@ CHANGES: Calls = {  # of the whole cluster, so each needs its own
     "Client.demote": lambda c: c.db.demote("n3", **c.options),
     "Client.set_address": lambda c: c.db.set_address("n3", "n3:7481", **c.options),
     "Client.transfer_leader": lambda c: c.db.transfer_leader(**c.options),
+    "Client.choose_copy": lambda c: c.db.choose_copy("n3", timeout=TIMEOUT),
     "Client.set_lease": lambda c: c.db.set_lease(True, **c.options),
     "Client.cluster_settings": lambda c: c.db.cluster_settings(value_bytes=4096, **c.options),
     "Client.add_user": lambda c: c.db.add_user("bob", **c.options),
@@ -129,6 +130,7 @@ PER_STEP = {"Client.export_crdts", "Client.import_crdts", "Client.recover_resour
 COORDINATION = {  # see test_coordination_model.py
     *("Client.lock", "Client.semaphore", "Client.watch", "Client.mirror", "Collection.watch", "Collection.mirror")
 }
+FROM_BACKUP = {"Client.export_sqlite"}  # its timeout is that of its backup
 # See sharding/test_all_shards.py.
 OWN_MACHINES = {"Client.call_all", "Client.query_all", "Client.call_batch", "Client.query_batch"}
 TRANSACTION = f"2-{'00' * SESSION_BYTES}-1"
@@ -384,5 +386,5 @@ def test_every_method_with_a_timeout_is_covered_by_these_tests() -> None:
         for name, method in inspect.getmembers(cls, inspect.isfunction)
         if not name.startswith("_") and {"timeout", "options"} & inspect.signature(method).parameters.keys()
     }
-    elsewhere = PER_PAGE | PER_STEP | COORDINATION | OWN_MACHINES
+    elsewhere = PER_PAGE | PER_STEP | FROM_BACKUP | COORDINATION | OWN_MACHINES
     assert methods == {name.split()[0] for name in READS | WRITES | CHANGES} | elsewhere
