@@ -107,6 +107,51 @@ def test_merge_keeps_the_rows_of_a_table_that_is_named_like_a_shadow_of_its_inde
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("fts3(v)", "docs_stat"),
+        ("fts3(v)", "Docs_Docsize"),
+        ("fts4(v, matchinfo=fts3)", "docs_docsize"),
+        ("fts5(v, columnsize=0)", "docs_docsize"),
+    ],
+)
+def test_merge_keeps_the_rows_of_a_table_with_a_reserved_name_that_its_index_does_not_use(tmp_path, module, name):
+    schema = f"create virtual table docs using {module}; create table {name} (id integer primary key, value)"
+    script = "insert into {0} values ({1}, 'a'); insert into docs (rowid, v) values ({1}, 'tea')"
+
+    file, _ = merged(tmp_path, schema, *(script.format(name, each) for each in (10, 20)))
+
+    for source in name, "docs where docs match 'tea'":
+        assert read(file, f"select rowid from {source} order by 1") == [(10,), (20,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "schema",
+    [
+        "create virtual table t using fts3(v); insert into t (t) values ('automerge=2')",
+        "create virtual table t using fts3(v, content=text, languageid=int)",
+    ],
+    ids=["own statistics", "columns like options"],
+)
+def test_merge_keeps_the_rows_of_an_fts3_table(tmp_path, schema):
+    file, shared = merged(tmp_path, schema, *(f"insert into t (rowid, v) values ({each}, 'tea')" for each in (1, 2)))
+
+    assert (read(file, "select rowid from t where t match 'tea' order by 1"), shared) == ([(1,), (2,)], [])
+
+
+@pytest.mark.long
+def test_merge_finds_the_content_table_after_quoted_dashes(tmp_path):
+    schema = """create table texts (id integer primary key, v);
+        create virtual table docs using fts4(v, tokenize=unicode61 "tokenchars=--", content=texts)"""
+
+    file, _ = merged(tmp_path, schema, *(f"insert into texts values ({each}, 'tea')" for each in (1, 2)))
+
+    assert read(file, "select rowid from docs where docs match 'tea' order by 1") == [(1,), (2,)]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("module", ['"fts5"(v, l)', "[FTS4] (v, l)", 'fts4(v, languageid="l")'])
 def test_merge_keeps_the_row_ids_and_languages_of_a_full_text_table(tmp_path, module):
     scripts = (f"insert into t (rowid, v, l) values ({each}, 'tea', 3)" for each in (10, 20))

@@ -25,13 +25,15 @@ _TABLES: Final = """select name, t.type, wr, iif(t.type = 'virtual', lower(sql),
     where schema = 'main' and s.type = 'table' and name not glob 'sqlite_*'"""
 _HAS_ROWID_COLUMN: Final = """select exists (select 1 from pragma_table_info(?1) where pk)
     and not exists (select 1 from pragma_index_list(?1) where origin = 'pk')"""
+_OWN_STATISTICS: Final = """select 1 from sqlite_schema
+    where name = ? and sql glob '*[''"](id INTEGER PRIMARY KEY, value BLOB)'"""
 _MERGE_SEQUENCES: Final = """
     insert into main.sqlite_sequence select * from other.sqlite_sequence
         where name not in (select name from main.sqlite_sequence);
     update main.sqlite_sequence as own
         set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
 """
-_COMMENT: Final = re.compile(r"('[^']*')|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_COMMENT: Final = re.compile(r"""('[^']*'|"[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 _MODULE: Final = re.compile(r"""\busing\W+(\w+)""")
 _OPTION: Final = re.compile(r"""[(,]\s*(\w+)\s*=\s*["'`\[]?([^"'`\],)]*)""")
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
@@ -141,8 +143,9 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
     listed = [
         (name, kind, lacks_rowid, *_module_of(sql)) for name, kind, lacks_rowid, sql in sorted(db.execute(_TABLES))
     ]
-    # SQLite tells a shadow table by its name alone, but an index on another table has none for its content.
-    false_shadows = {f"{name.lower()}_content" for name, *_, options in listed if "content" in options}
+    false_shadows = {
+        each.lower() for name, *_, module, options in listed for each in _unused_shadows(db, name, module, options)
+    }
     for name, kind, lacks_rowid, module, options in listed:
         if kind == "shadow" and name.lower() not in false_shadows:
             continue
@@ -170,7 +173,19 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
 def _module_of(sql: str) -> tuple[str, dict[str, str]]:
     """Return the module and the options in a virtual table's definition, without their quotes; none for ""."""
     found = _MODULE.search(sql := _COMMENT.sub(r"\1 ", sql))
-    return found[1] if found else "", {name: value.strip() for name, value in _OPTION.findall(sql)}
+    module = found[1] if found else ""
+    options = _OPTION.findall(sql) if module != "fts3" else []  # FTS3 takes them for columns
+    return module, {name: value.strip() for name, value in options}
+
+
+def _unused_shadows(db: sqlite3.Connection, name: str, module: str, options: dict[str, str]) -> Iterator[str]:
+    """Yield the names that a virtual table reserves, but doesn't use. SQLite tells a shadow table by its name alone."""
+    if "content" in options:
+        yield f"{name}_content"
+    if module == "fts3" or options.get("matchinfo") == "fts3" or options.get("columnsize") == "0":
+        yield f"{name}_docsize"
+    if module == "fts3" and not db.execute(_OWN_STATISTICS, [f"{name}_stat"]).fetchall():  # `automerge` creates it
+        yield f"{name}_stat"
 
 
 def _count_if_shared(table: _Table, files: Mapping[int, Path], report: Callable[[], None]) -> int | None:
