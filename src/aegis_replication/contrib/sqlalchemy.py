@@ -212,7 +212,7 @@ def _upgrade(context: MigrationContext, connection: Connection, scripts: ScriptD
             transaction = connection.get_transaction()
             try:
                 script.module.upgrade()
-                batches.require_complete()
+                batches.finish()
             except (CommandFailed, MemoryError, OSError):  # another node may not have the last two
                 raise
             except Exception as error:

@@ -131,6 +131,17 @@ def test_key_that_becomes_a_big_integer_still_gets_its_ids_from_sqlite(it, body)
     assert it.read("select * from t") == [(5, 1), (6, 2)]
 
 
+@pytest.mark.long
+def test_key_that_becomes_a_decorated_big_integer_still_gets_its_ids_from_sqlite(it):
+    it.run("create table t (id integer primary key, n); insert into t values (5, 1)")
+    decorated = "class Id(sa.TypeDecorator):\n    impl, cache_ok = sa.BigInteger, True\n"
+
+    it.upgrade(decorated + batch("t", "alter_column('id', type_=Id)"))
+    it.run("insert into t (n) values (2)")
+
+    assert it.read("select * from t") == [(5, 1), (6, 2)]
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -483,3 +494,54 @@ def test_handler_cannot_edit_the_schema_even_after_a_rebuild(it, attempt):
 
     with pytest.raises(sqlite3.Error, match=r"omit pragma|may not be modified"):
         it.call(lambda engine: attempt(engine.db))
+
+
+# --- a dropped parent ---
+
+OWNED = """create table g (id integer primary key); insert into g values (1);
+    create table p (id integer primary key, g references g {0}); insert into p values (1, 1);
+    create index by_g on p (g);
+    create table k (id integer primary key, p int, n, constraint fk foreign key (p) references p (id) {0});
+    insert into k values (1, 1, 'kept');
+    create trigger cleared after delete on p begin delete from k where p = old.id; end"""
+DROP_KEY = batch("k", "drop_constraint('fk', type_='foreignkey')")
+DROP_COLUMN = batch("k", "drop_constraint('fk', type_='foreignkey')", "drop_column('p')")
+TABLES = "select name from sqlite_schema where name not like 'a%' and name not like 'sqlite%' order by 1"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("action", ["", "on delete cascade", "on delete set null"])
+@pytest.mark.parametrize("order", ["gp", "pg"])
+def test_parents_that_are_dropped_before_the_key_of_their_child_leave_its_rows(it, action, order):
+    it.run(OWNED.format(action))
+
+    it.upgrade("".join(f"op.drop_table({each!r})\n" for each in order) + DROP_KEY)
+
+    assert (it.read("select * from k"), it.read(TABLES)) == ([(1, 1, "kept")], [("k",)])
+
+
+@pytest.mark.long
+def test_name_of_a_dropped_parent_can_be_used_again_in_its_revision(it):
+    it.run(OWNED.format("on delete cascade"))
+
+    it.upgrade(f"op.drop_table('p')\n{DROP_KEY}op.execute('create table if not exists p (v)')")
+
+    assert (it.read("select * from k"), it.read("select v from p")) == ([(1, 1, "kept")], [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rest", ["", f"op.execute('delete from g')\n{DROP_KEY}"], ids=["key stays", "deletion"])
+def test_drop_of_a_parent_that_would_cost_rows_of_its_child_is_refused(it, rest):
+    it.run(OWNED.format("on delete cascade"))
+
+    with pytest.raises(sqlite3.ProgrammingError, match="dropping p can change the rows of k"):
+        it.upgrade(f"op.drop_table('p')\n{rest}")
+
+
+@pytest.mark.long
+def test_parent_that_is_dropped_before_the_column_of_its_child_leaves_its_rows(it):
+    it.run(OWNED.format("on delete cascade"))
+
+    it.upgrade(f"op.drop_table('p')\n{DROP_COLUMN}")
+
+    assert (it.read("select * from k"), it.read(TABLES)) == ([(1, "kept")], [("g",), ("k",)])

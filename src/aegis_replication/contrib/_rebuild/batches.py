@@ -11,6 +11,7 @@ from sqlalchemy import Connection, Index, event
 
 from aegis_replication.contrib._rebuild.changes import GONE, Changes, RebuildRefused
 from aegis_replication.contrib._rebuild.definition import bare
+from aegis_replication.contrib._rebuild.drops import Drops
 from aegis_replication.contrib._rebuild.table import Rebuild
 from aegis_replication.sqlite._recording import RecordingConnection
 from aegis_replication.sqlite._statements import parse, tokens_of
@@ -38,11 +39,13 @@ class Batches:
         self._connection, self._db, self._alembics_batch = connection, db, operations.batch_alter_table
         self._kept = set[tuple[str, str]]()  # the type and name of each index and trigger of a rebuilt table
         self._missing = set[tuple[str, str]]()  # those that have used a dropped column
+        self._drops = Drops(self._impl, connection, db)
         operations.batch_alter_table = self._batch  # type: ignore[method-assign]
         event.listen(connection, "before_cursor_execute", self._make_way)
 
-    def require_complete(self) -> None:
-        """Raise RebuildRefused if the revision has left out an index or a trigger that has used a dropped column."""
+    def finish(self) -> None:
+        """End a revision. Raises RebuildRefused if it has left out an index or a trigger that used a dropped column."""
+        self._drops.finish()
         if self._missing:
             kind, name = min(self._missing)
             raise RebuildRefused(
@@ -52,7 +55,7 @@ class Batches:
     @contextmanager
     def _batch(self, *arguments: Any, **options: Any) -> Iterator[Any]:
         """Yield Alembic's batch, and prepare for its end. It is a savepoint, since a revision may catch its error."""
-        with self._db, suppress(_Rebuilt), self._alembics_batch(*arguments, **options) as batch:
+        with self._db, self._drops.batch(), suppress(_Rebuilt), self._alembics_batch(*arguments, **options) as batch:
             yield batch
             asked: Any = batch.impl
             if asked._should_recreate():

@@ -7,7 +7,6 @@ from sqlalchemy import (
     CheckConstraint,
     Column,
     ForeignKeyConstraint,
-    Integer,
     LargeBinary,
     PrimaryKeyConstraint,
     UniqueConstraint,
@@ -63,7 +62,7 @@ class Changes:
             kinds = self._stated_kinds(key, stated)
             clauses = [each for each in clauses if not (each.owner == name and each.kind in kinds)]
             clauses += (each for each in stated if each.kind in kinds)
-            if key in self.retyped and not _stays_row_id(column, old.columns[name][1]):
+            if key in self.retyped and not _stays_row_id(column, old.columns[name][1], new.columns[name][1]):
                 columns[name] = new.columns[name]
         clauses = self._with_checks(self._with_keys(clauses, new), new)
         stated_options = {option for key, option in _OPTIONS.items() if key in self._table_options}
@@ -178,10 +177,10 @@ def _name(item: Any) -> str:
     return item.name.lower() if isinstance(item.name, str) else ""
 
 
-def _stays_row_id(column: Column[Any], old_type: str) -> bool:
+def _stays_row_id(column: Column[Any], old_type: str, new_type: str) -> bool:
     """Return whether an INTEGER PRIMARY KEY gets another integer type, for which SQLite would choose no ids."""
     is_only_key = [each.name for each in column.table.primary_key] == [column.name]
-    return is_only_key and old_type.lower() == "integer" and isinstance(column.type, Integer)
+    return is_only_key and old_type.lower() == "integer" and "int" in new_type.lower()
 
 
 def _has_named_twin(key: Clause, keys: list[Clause]) -> bool:
