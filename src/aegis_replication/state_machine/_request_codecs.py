@@ -7,6 +7,7 @@ from typing import Any, Final, Union
 import msgspec
 
 from aegis_replication._values.models import as_model, pack_argument, pack_model, unpack_model
+from aegis_replication._values.subclasses import subclass_check
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._requests import (
     METHOD_FIELD,
@@ -30,7 +31,9 @@ def encode_request(request: Any) -> bytes:
 
 def _request_encoder(kind: type) -> Callable[[Any], bytes]:
     """Return the function that encodes the requests of `kind`."""
-    return _encoder_with(models, pack_argument) if (models := _models_of_request(kind)) else encode_query
+    encode = _encoder_with(models, pack_argument) if (models := _models_of_request(kind)) else encode_query
+    check = subclass_check(kind) if is_method_request(kind) else None
+    return partial(_checked, check, encode) if check else encode
 
 
 request_encoder: Callable[[type], Callable[[Any], bytes]] = lru_cache(maxsize=1024)(_request_encoder)
@@ -41,15 +44,22 @@ def needs_recording(kind: type) -> bool:
     return is_method_request(kind) or bool(_models_of_request(kind))
 
 
-def result_encoder(kind: type) -> Callable[[Any], msgspec.Raw] | None:
-    """Return the function that makes the declared models of a handler's result, and encodes it; None without models.
+def result_encoder(kind: type) -> Callable[[Any], Any] | None:
+    """Return the function that checks a handler's result, and encodes it if it declares models; None if none is needed.
 
     That function raises TypeError or ValueError.
     """
-    if not (models := models_in(declared := result_type(kind))):
-        return None
+    declared = result_type(kind)
+    check = subclass_check(declared) if is_method_request(kind) else None
+    if not (models := models_in(declared)):
+        return partial(_checked, check, lambda result: result) if check else None
     encode = _encoder_with(models, pack_model)
-    return lambda result: msgspec.Raw(encode(msgspec.convert(result, declared, dec_hook=as_model)))
+
+    def with_models(result: Any) -> msgspec.Raw:
+        """Return the encoded result, with its declared models."""
+        return msgspec.Raw(encode(msgspec.convert(result, declared, dec_hook=as_model)))
+
+    return partial(_checked, check, with_models) if check else with_models
 
 
 def union_of(kinds: Iterable[Any]) -> Any:
@@ -98,6 +108,12 @@ def explain_bad_call(encoded: bytes, kinds: Iterable[Any], engine: str, role: st
 def _models_of_request(kind: type) -> frozenset[type]:
     """Return the models that the fields of an engine's request declare."""
     return models_in(kind) if issubclass(kind, Command | Query) else frozenset()
+
+
+def _checked(check: Callable[[Any], None], encode: Callable[[Any], Any], value: Any) -> Any:
+    """Encode a value that passes `check`."""
+    check(value)
+    return encode(value)
 
 
 def _encoder_with(models: frozenset[type], pack: Callable[[type, Any], Any]) -> Callable[[Any], bytes]:

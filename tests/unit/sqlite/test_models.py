@@ -5,7 +5,7 @@ from decimal import Decimal
 from itertools import count
 from sqlite3 import Row
 from types import SimpleNamespace
-from typing import Literal
+from typing import Any, Literal
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr, create_model, field_validator
@@ -260,3 +260,60 @@ async def test_any_engine_takes_models_in_queries_and_results():
         assert await db.query(Twice(line := Line(unitPrice=1))) == [line, line]
         with pytest.raises(aegis.UnreadableResult, match="masks this secret"):
             await db.call(Reveal())
+
+
+@dataclass
+class Point:
+    x: int
+    near: "Point | None" = None
+
+
+@dataclass
+class Pixel(Point):
+    color: str = "red"
+
+
+class Origin(Point):
+    pass
+
+
+class Place(Command[Point], tag=2):
+    point: Point
+
+
+class Drawing(Shop):
+    @handles(Place)
+    def place(self, command):
+        return Pixel(command.point.x)
+
+    @aegis.command
+    def draw(self, points: dict[str, list[Point]], pixel: Pixel | None = None, note: Any = None) -> list[Point]:
+        self.db.execute("insert into t values (1)")
+        return [pixel] if pixel else points["a"]
+
+    @aegis.query
+    def pair(self) -> tuple[Line, Point]:
+        return Line(unitPrice=1), Pixel(1)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_method_refuses_a_subclass_of_a_dataclass_that_would_lose_fields():
+    async with running(Drawing) as (_, db):
+        drawing, lacks = db.machine(Drawing), "Point lacks this field of Pixel"
+
+        with pytest.raises(aegis.InvalidArgument, match=rf"{lacks}.*points\[0\]\[0\].near.color"):
+            await drawing.draw({"a": [Point(1, Pixel(2))]})
+        with pytest.raises(aegis.CommandFailed, match=f"UnreadableResult.*{lacks}"):
+            await drawing.draw({}, Pixel(1))
+        with pytest.raises(aegis.CommandFailed, match=f"UnreadableResult.*{lacks}"):
+            await drawing.pair()
+        assert await drawing.rows() == 0
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_subclass_of_a_dataclass_is_sent_if_it_loses_nothing_or_is_in_a_request_class():
+    async with running(Drawing) as (_, db):
+        assert await db.machine(Drawing).draw({"a": [Origin(0)]}, note=Pixel(1)) == [Point(0)]
+        assert await db.call(Place(Pixel(1))) == Point(1)

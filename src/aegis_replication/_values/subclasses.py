@@ -1,0 +1,61 @@
+"""Finds an instance of a subclass of a declared dataclass, whose extra fields a decoder would drop."""
+
+from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from functools import lru_cache
+from typing import Any
+
+from msgspec import inspect
+
+from aegis_replication._base.typed_decoders import parts_in, parts_of
+from aegis_replication._values.annotations import field_types
+from aegis_replication._values.field_errors import FieldError
+
+
+def subclass_check(hint: Any) -> Callable[[Any], None] | None:
+    """Return a function that raises FieldError if a value of the type `hint` would lose fields; None if none can."""
+    parts = [each for each in parts_of(hint) if isinstance(each, inspect.Type)]
+    holders = {id(each) for each in parts if any(isinstance(part, inspect.DataclassType) for part in parts_in(each))}
+    if not holders:
+        return None
+    fields = {id(each): [f for f in getattr(each, "fields", ()) if id(f.type) in holders] for each in parts}
+
+    def check(value: Any, declared: Any = parts[0]) -> None:
+        """Check a value, and those of its parts whose types hold a dataclass."""
+        given: type = type(value)
+        if isinstance(declared, inspect.DataclassType) and given is not declared.cls:
+            _require_no_more_fields(given, getattr(declared.cls, "__origin__", declared.cls))
+        for step, part, kind in _parts(value, declared, fields[id(declared)]):
+            if part is not None and id(kind) in holders:
+                try:
+                    check(part, kind)
+                except FieldError as error:
+                    raise error.within(step) from None
+
+    return check
+
+
+@lru_cache(maxsize=1024)
+def _require_no_more_fields(given: type, declared: type) -> None:
+    """Raise FieldError if `given` is a subclass of `declared` with more fields."""
+    if issubclass(given, declared) and (extra := {*(field_types(given) or ())} - {*(field_types(declared) or ())}):
+        raise FieldError(min(extra), f"{declared.__name__} lacks this field of {given.__name__}: declare that class")
+
+
+def _parts(value: Any, declared: Any, fields: list[inspect.Field]) -> Iterator[tuple[str | int, Any, Any]]:
+    """Yield the place, value and type of each part. A dict's keys may be secret, so its items go by position."""
+    if fields:
+        for each in fields:
+            part = value.get(each.encode_name) if isinstance(value, Mapping) else getattr(value, each.name, None)
+            yield each.name, part, each.type
+    elif isinstance(declared, inspect.UnionType):
+        yield from (("", value, each) for each in declared.types)
+    elif isinstance(declared, inspect.Metadata):
+        yield "", value, declared.type
+    elif isinstance(declared, inspect.DictType) and isinstance(value, Mapping):
+        for place, (key, item) in enumerate(value.items()):
+            yield from ((place, key, declared.key_type), (place, item, declared.value_type))
+    elif isinstance(declared, inspect.TupleType) and isinstance(value, list | tuple):
+        yield from zip(range(len(value)), value, declared.item_types)
+    elif isinstance(declared, inspect.CollectionType) and isinstance(value, list | tuple | AbstractSet):
+        yield from ((place, item, declared.item_type) for place, item in enumerate(value))
