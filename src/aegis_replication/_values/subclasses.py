@@ -1,4 +1,4 @@
-"""Finds an instance of a subclass of a declared dataclass, whose extra fields a decoder would drop."""
+"""Finds an instance of a subclass of a declared dataclass or struct, whose extra fields a decoder would drop."""
 
 from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -15,15 +15,15 @@ from aegis_replication._values.field_errors import FieldError
 def subclass_check(hint: Any) -> Callable[[Any], None] | None:
     """Return a function that raises FieldError if a value of the type `hint` would lose fields; None if none can."""
     parts = [each for each in parts_of(hint) if isinstance(each, inspect.Type)]
-    holders = {id(each) for each in parts if any(isinstance(part, inspect.DataclassType) for part in parts_in(each))}
+    holders = {id(each) for each in parts if any(map(_is_record, parts_in(each)))}
     if not holders:
         return None
     fields = {id(each): [f for f in getattr(each, "fields", ()) if id(f.type) in holders] for each in parts}
 
     def check(value: Any, declared: Any = parts[0]) -> None:
-        """Check a value, and those of its parts whose types hold a dataclass."""
+        """Check a value, and those of its parts whose types hold a record."""
         given: type = type(value)
-        if isinstance(declared, inspect.DataclassType) and given is not declared.cls:
+        if _is_record(declared) and given is not declared.cls:
             _require_no_more_fields(given, getattr(declared.cls, "__origin__", declared.cls))
         for step, part, kind in _parts(value, declared, fields[id(declared)]):
             if part is not None and id(kind) in holders:
@@ -33,6 +33,11 @@ def subclass_check(hint: Any) -> Callable[[Any], None] | None:
                     raise error.within(step) from None
 
     return check
+
+
+def _is_record(part: Any) -> bool:
+    """Return whether a type is decoded as its declared class. A struct with a tag names its own class."""
+    return isinstance(part, inspect.DataclassType) or (isinstance(part, inspect.StructType) and part.tag is None)
 
 
 @lru_cache(maxsize=1024)

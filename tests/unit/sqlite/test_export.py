@@ -114,6 +114,7 @@ def test_merge_keeps_the_rows_of_a_table_that_is_named_like_a_shadow_of_its_inde
         ("fts3(v)", "Docs_Docsize"),
         ("fts4(v, matchinfo=fts3)", "docs_docsize"),
         ("fts5(v, columnsize=0)", "docs_docsize"),
+        ("fts5(v, col=0)", "docs_docsize"),
     ],
 )
 def test_merge_keeps_the_rows_of_a_table_with_a_reserved_name_that_its_index_does_not_use(tmp_path, module, name):
@@ -139,6 +140,15 @@ def test_merge_keeps_the_rows_of_an_fts3_table(tmp_path, schema):
     file, shared = merged(tmp_path, schema, *(f"insert into t (rowid, v) values ({each}, 'tea')" for each in (1, 2)))
 
     assert (read(file, "select rowid from t where t match 'tea' order by 1"), shared) == ([(1,), (2,)], [])
+
+
+@pytest.mark.long
+def test_merge_finds_the_content_table_under_an_abbreviated_option(tmp_path):
+    schema = "create table texts (id integer primary key, v); create virtual table docs using fts5(v, cont=texts)"
+
+    file, _ = merged(tmp_path, schema, *(f"insert into texts values ({each}, 'tea')" for each in (1, 2)))
+
+    assert read(file, "select rowid from docs where docs match 'tea' order by 1") == [(1,), (2,)]
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ from sqlite3 import Row
 from types import SimpleNamespace
 from typing import Any, Literal
 
+import msgspec
 import pytest
 from pydantic import BaseModel, Field, SecretStr, create_model, field_validator
 
@@ -277,6 +278,14 @@ class Origin(Point):
     pass
 
 
+class Size(msgspec.Struct):
+    width: int
+
+
+class Box(Size):
+    depth: int
+
+
 class Place(Command[Point], tag=2):
     point: Point
 
@@ -290,6 +299,10 @@ class Drawing(Shop):
     def draw(self, points: dict[str, list[Point]], pixel: Pixel | None = None, note: Any = None) -> list[Point]:
         self.db.execute("insert into t values (1)")
         return [pixel] if pixel else points["a"]
+
+    @aegis.query
+    def width(self, size: Size) -> int:
+        return size.width
 
     @aegis.query
     def pair(self) -> tuple[Line, Point]:
@@ -317,3 +330,12 @@ async def test_subclass_of_a_dataclass_is_sent_if_it_loses_nothing_or_is_in_a_re
     async with running(Drawing) as (_, db):
         assert await db.machine(Drawing).draw({"a": [Origin(0)]}, note=Pixel(1)) == [Point(0)]
         assert await db.call(Place(Pixel(1))) == Point(1)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_method_refuses_a_subclass_of_a_struct_that_would_lose_fields():
+    async with running(Drawing) as (_, db):
+        assert await db.machine(Drawing).width(Size(1)) == 1
+        with pytest.raises(aegis.InvalidArgument, match="Size lacks this field of Box"):
+            await db.machine(Drawing).width(Box(1, 2))

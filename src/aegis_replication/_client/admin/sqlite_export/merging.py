@@ -34,6 +34,7 @@ _MERGE_SEQUENCES: Final = """
         set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
 """
 _COMMENT: Final = re.compile(r"""('[^']*'|"[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_FTS5_OPTIONS: Final = "content", "columnsize"  # FTS5 takes an abbreviation for the first option that begins with it
 _MODULE: Final = re.compile(r"""\busing\W+(\w+)""")
 _OPTION: Final = re.compile(r"""[(,]\s*(\w+)\s*=\s*["'`\[]?([^"'`\],)]*)""")
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
@@ -175,6 +176,8 @@ def _module_of(sql: str) -> tuple[str, dict[str, str]]:
     found = _MODULE.search(sql := _COMMENT.sub(r"\1 ", sql))
     module = found[1] if found else ""
     options = _OPTION.findall(sql) if module != "fts3" else []  # FTS3 takes them for columns
+    if module == "fts5":
+        options = [(next((each for each in _FTS5_OPTIONS if each.startswith(name)), name), v) for name, v in options]
     return module, {name: value.strip() for name, value in options}
 
 
