@@ -1,4 +1,4 @@
-"""What the restore and the export of plain SQLite files share with SQLiteEngine and with each other."""
+"""Constants and SQL helpers that SQLiteEngine shares with the restore and the export of plain SQLite files."""
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence

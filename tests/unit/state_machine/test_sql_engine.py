@@ -1,4 +1,4 @@
-"""What examples/sql_engine.py runs, and what it refuses."""
+"""Tests of the statements that examples/sql_engine.py runs or refuses."""
 
 import sqlite3
 from contextlib import closing

@@ -29,7 +29,7 @@ class RebuildRefused(Exception):
 
 
 class Changes:
-    """What one batch states. `asked` is Alembic's BatchOperationsImpl, and `applied` its ApplyBatchImpl."""
+    """The changes of one batch. `asked` is Alembic's BatchOperationsImpl, and `applied` its ApplyBatchImpl."""
 
     def __init__(self, asked: Any, table_options: dict[str, Any], applied: Any) -> None:
         self._asked, self._table_options, self._applied = asked, table_options, applied

@@ -32,7 +32,7 @@ class Clause(NamedTuple):
 
     @property
     def identity(self) -> tuple[str, tuple[str, ...], str]:
-        """What a key has in common with any other spelling of it. A table has only one primary key."""
+        """Return a value that is equal for all spellings of this key. A table has only one primary key."""
         return self.kind, () if self.kind == "primary" else self.columns, self.parent
 
     def named(self, name: str) -> Self:

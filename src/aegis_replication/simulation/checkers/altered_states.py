@@ -31,7 +31,7 @@ def mark_of(sessions: Any) -> bytes:
 
 @dataclass
 class _Seen:
-    """What the last turn of one process has shown."""
+    """The state of one process's replica after its last turn."""
 
     replica: Replica
     verdict: Verdict | None
