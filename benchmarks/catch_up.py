@@ -110,7 +110,7 @@ async def _measure(cluster: LocalProcesses, what: str, asked: argparse.Namespace
     return {"entries_behind_at_first": figures.pop("goal") - had, **figures}
 
 
-async def _catch_up(cluster: LocalProcesses, leader: str, late: str, load: "_Load") -> dict[str, Any]:
+async def _catch_up(cluster: LocalProcesses, leader: str, late: str, load: _Load) -> dict[str, Any]:
     """Start the late one under load, and watch until it has what was committed then."""
     before = _group(cluster, leader)
     pid, resident = cluster.nodes[leader].pid, _memory(cluster, leader, "VmRSS")

@@ -3,9 +3,7 @@
 Three clusters of three local nodes take turns: a minimal engine on SQLite, the same with dry runs, and SQLiteEngine.
 Each figure is the median of the rounds' ratios. CPU time is that of all three nodes.
 
-    python benchmarks/engine_dry_runs.py [--rounds 7] [--seconds 1.5] [--methods]
-
-With --methods, one cluster compares a method with a request class, by the CPU time of the nodes and the client.
+    python benchmarks/engine_dry_runs.py [--rounds 7] [--seconds 1.5]
 """
 
 import argparse
@@ -15,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -120,11 +118,6 @@ class Guarded(SQLiteEngine, Inserts):  # type: ignore[misc]
     kind = "guarded"
     schema = SCHEMA
 
-    @aegis.command
-    def insert(self, key: str, value: int) -> None:
-        """Do the same as the handler of Insert."""
-        self.db.execute("insert into items values (?, ?)", (key, value))
-
 
 class Sample(NamedTuple):
     """The result of one load, counting only good writes."""
@@ -177,36 +170,11 @@ async def measure(clusters: list[LocalProcesses], rounds: int, seconds: float) -
         print(f"| {name} | {' | '.join(f'{median(ratios[name, callers]):.2f}' for callers in CALLERS)} |")
 
 
-async def measure_methods(nodes: LocalProcesses, rounds: int, seconds: float) -> None:
-    """Print a Markdown table of the CPU time of a method's call, beside that of a request class."""
-
-    def used_seconds() -> float:
-        return time.process_time() + sum(cpu_seconds(node.pid) for node in nodes.nodes.values())
-
-    async def cost_of(insert: Callable[[str, int], Awaitable[None]], callers: int) -> float:
-        async def write() -> None:
-            while time.monotonic() < until:
-                await insert(f"{(number := next(_numbers)):010}", number)
-
-        until, used_before, first = time.monotonic() + seconds, used_seconds(), next(_numbers)
-        await asyncio.gather(*(write() for _ in range(callers)))
-        return 1e6 * (used_seconds() - used_before) / (next(_numbers) - first - 1)
-
-    print("| Callers | Method, µs | Request class, µs | Ratio |\n| ---: | ---: | ---: | ---: |")
-    async with aegis.connect(nodes.url) as db:
-        ways = db.machine(Guarded).insert, lambda key, value: db.call(Insert(key, value))
-        for callers in CALLERS:
-            turns = [[await cost_of(way, callers) for way in ways] for _ in range(rounds)]
-            method, request = map(median, zip(*turns, strict=True))
-            print(f"| {callers} | {method:.1f} | {request:.1f} | {median(one / other for one, other in turns):.2f} |")
-
-
 def main() -> None:
     """Start the clusters, and measure them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=1.5, help="of each sample")
-    parser.add_argument("--methods", action="store_true", help="compare a method with a request class instead")
     asked = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="engine-dry-runs-") as directory, ExitStack() as stack:
 
@@ -216,10 +184,7 @@ def main() -> None:
             nodes.start_and_wait()
             return nodes
 
-        if asked.methods:
-            asyncio.run(measure_methods(start("Guarded"), asked.rounds, asked.seconds))
-        else:
-            asyncio.run(measure([*map(start, ["Direct", "Tried", "Guarded"])], asked.rounds, asked.seconds))
+        asyncio.run(measure([*map(start, ["Direct", "Tried", "Guarded"])], asked.rounds, asked.seconds))
 
 
 if __name__ == "__main__":

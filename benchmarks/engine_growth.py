@@ -1,11 +1,14 @@
-"""Measure how long calls wait while a database is loaded, backed up and spread to a fourth node, with default settings.
+"""Measure how long calls wait while a database is loaded, split, backed up and spread, with default settings.
 
-Callers load batches into three local nodes. During all three steps, others write a row, read one, and ask all shards;
-only the last has more than the default timeout. Then all nodes are killed and restarted, and the backup is restored.
-It needs free space of eight times the data.
+Callers load batches into three local nodes. A backup, a fourth node, the loss of a node and a fifth node follow. During
+all steps, others write a row, read one, commit a transaction, and ask all shards; only the last has more than the
+default timeout. Then all nodes are killed and restarted, the rows are compared with the acknowledged ones, and the
+backup is restored. It needs free space of eight times the data.
 
-    python benchmarks/engine_growth.py [--mib 2048] [--row-bytes 100] [--shards 16|auto] [--keys [disk|memory]]
-                                       [--strategy hash|range] [--random-keys] [--callers 1] [--load-only]
+With --split, the step after the load is a split on request, during which the load goes on without a pause.
+
+    python benchmarks/engine_growth.py [--mib 4096] [--row-bytes 100] [--shards 16|auto] [--keys [disk|memory]]
+                                       [--strategy hash|range] [--random-keys] [--callers 1] [--load-only] [--split]
                                        [--plot FILE.svg]
 """
 
@@ -19,12 +22,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from itertools import count
+from itertools import count, takewhile
 from pathlib import Path
 from random import Random
 
 from helpers import growing_rows, latency_chart
-from helpers.growing_rows import Count, Get, Load, Ping
+from helpers.growing_rows import Checksum, Count, Find, Get, Load, Touch, checksum
 from helpers.usage import peak_resident_bytes
 
 import aegis_replication as aegis
@@ -55,7 +58,18 @@ class Engine:
 
     async def ask_all(self) -> None:
         """Get a quick answer from every shard."""
-        await self.db.query_all(Ping(), timeout=PATIENT_SECONDS)
+        await self.db.query_all(Find("0" * KEY_BYTES), timeout=PATIENT_SECONDS)
+
+    async def commit(self, rows: dict[str, bytes]) -> None:
+        """Store rows in one transaction."""
+        tx = await aegis.TransactionCoordinator(self.db).begin()
+        for key, value in rows.items():
+            await tx.execute(Load({key: value}))
+        await tx.commit()
+
+    async def checksum(self) -> int:
+        """Return the checksum of all rows."""
+        return sum(await self.db.query_all(Checksum(), timeout=PATIENT_SECONDS))
 
     async def count(self) -> int:
         """Return the number of rows."""
@@ -80,6 +94,14 @@ class Keys(Engine):
         """Get a quick answer from every shard."""
         await self.db.count(prefix="absent", timeout=PATIENT_SECONDS)
 
+    async def commit(self, rows: dict[str, bytes]) -> None:
+        """Store rows in one transaction."""
+        await self.db.write_batch([Put(key.encode(), value) for key, value in rows.items()])
+
+    async def checksum(self) -> int:
+        """Return the checksum of all rows."""
+        return sum([checksum([(item.key.decode(), item.value)]) async for item in self.db.scan()])
+
     async def count(self) -> int:
         """Return the number of rows."""
         return await self.db.count(timeout=PATIENT_SECONDS)
@@ -92,7 +114,8 @@ class Growth:
         self.store, self.asked, self.began, self.rows, self.is_over = store, asked, time.monotonic(), 0, False
         self.samples: list[tuple[str, int]] = []  # acknowledged keys, each with the bytes that it stands for
         self.maps: list[tuple[ShardMap, int]] = []  # each map, and the number of samples when it was seen last
-        self.calls: dict[str, list[tuple[float, float]]] = {"batch": [], "write": [], "query": [], "all shards": []}
+        self.checksum = 0  # of the acknowledged rows
+        self.calls: dict[str, list[tuple[float, float]]] = defaultdict(list)
         self.failures: Counter[str] = Counter()
         self.marks: dict[str, float] = {}  # when a step began, or the number of shards reached a power of two
 
@@ -105,14 +128,19 @@ class Growth:
         """Take the steps beside the probes."""
         store, numbers = self.store, count()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._probe("write", lambda: store.load({f"probe{next(numbers)}": b""}), rows=1))
+            tasks.create_task(self._probe("write", lambda: self._store(store.load, {f"probe{next(numbers)}": b""})))
             tasks.create_task(self._probe("query", lambda: store.get(f"{next(numbers):0{KEY_BYTES}}")))
+            tasks.create_task(self._probe("transaction", lambda: self._store(store.commit, pair(next(numbers)))))
             tasks.create_task(self._probe("all shards", store.ask_all))
             tasks.create_task(self._show_progress())
             await self._step("load", self._load_all(nodes))
+            if self.asked.split:
+                await self._step("split", self._split_under_load())
             if not self.asked.load_only:
                 await self._step("backup", store.db.backup(nodes.directory / "backup", timeout=PATIENT_SECONDS))
-                await self._step("fourth node", asyncio.to_thread(add_node, nodes))
+                await self._step("fourth node", asyncio.to_thread(add_node, nodes, "n4"))
+                await self._step("kills", asyncio.to_thread(kill_each, nodes))
+                await self._step("fifth node", asyncio.to_thread(add_node, nodes, "n5"))
             self.is_over = True
 
     async def _step(self, name: str, work: Awaitable[object]) -> None:
@@ -136,6 +164,18 @@ class Growth:
         await asyncio.to_thread(nodes.wait_at_rest, timeout=PATIENT_SECONDS)
         await self.store.ask_all()
 
+    async def _split_under_load(self) -> None:
+        """Split the first shard, and load further batches until both halves have pruned."""
+
+        async def split() -> None:
+            first, *_ = await self.store.db.shard_map()
+            await aegis.Cluster(self.store.db).split(first.id, timeout=PATIENT_SECONDS)
+            await self.store.db.call_all(Touch(), timeout=PATIENT_SECONDS)
+
+        task, numbers = asyncio.create_task(split()), range(self.asked.mib * MIB // self.asked.row_bytes, 10**KEY_BYTES)
+        await self._load(takewhile(lambda _: not task.done(), self._batches(numbers)))
+        await task
+
     def _batches(self, numbers: range) -> Iterator[dict[str, bytes]]:
         """Yield the rows with these numbers, and with random values."""
         random, step = Random(numbers.start), BATCH_BYTES // self.asked.row_bytes
@@ -147,7 +187,7 @@ class Growth:
     async def _load(self, batches: Iterator[dict[str, bytes]]) -> None:
         """Store batches one after another, and note which shards held them."""
         for rows in batches:
-            await self._time("batch", self.store.load(rows), len(rows))
+            await self._time("batch", self._store(self.store.load, rows))
             keys = list(rows)[:: len(rows) // SAMPLES_PER_BATCH or 1]
             self.samples += [(key, len(rows) * self.asked.row_bytes // len(keys)) for key in keys]
             shards = await self.store.db.shard_map(timeout=PATIENT_SECONDS)
@@ -165,18 +205,22 @@ class Growth:
             ratios.append(max(sizes.values()) / aegis.Sharding(auto=True).split_bytes_with(len(shards)))
         return max(ratios)
 
-    async def _probe(self, kind: str, call: Callable[[], Awaitable[None]], rows: int = 0) -> None:
+    async def _store(self, call: Callable[[dict[str, bytes]], Awaitable[None]], rows: dict[str, bytes]) -> None:
+        """Store rows, and count them once they are acknowledged."""
+        await call(rows)
+        self.rows, self.checksum = self.rows + len(rows), self.checksum + checksum(rows.items())
+
+    async def _probe(self, kind: str, call: Callable[[], Awaitable[None]]) -> None:
         """Repeat a call until the last step is over."""
         while not self.is_over:
-            await self._time(kind, call(), rows)
+            await self._time(kind, call())
             await asyncio.sleep(0.25)
 
-    async def _time(self, kind: str, call: Awaitable[None], rows: int) -> None:
-        """Record the duration and the outcome of a call that adds `rows`."""
+    async def _time(self, kind: str, call: Awaitable[None]) -> None:
+        """Record the duration and the outcome of a call."""
         start = self.seconds
         try:
             await call
-            self.rows += rows
         except aegis.AegisError as error:
             self.failures[kind] += 1
             print(f"{start:.0f} s: {kind}: {error!r}", file=sys.stderr)
@@ -195,6 +239,11 @@ class Growth:
             if self.is_over:
                 return
             await asyncio.sleep(1)
+
+
+def pair(number: int) -> dict[str, bytes]:
+    """Return the two rows of a transaction."""
+    return {f"left{number}": b"", f"right{number}": b""}
 
 
 def report(name: str, value: object) -> None:
@@ -218,13 +267,13 @@ def count_new_leaders(nodes: LocalProcesses) -> tuple[int, int]:
     return len(handed), len(won - handed) - len(nodes.terms())
 
 
-async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> int:
-    """Take the steps, report on them, and return the number of acknowledged rows."""
+async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) -> Growth:
+    """Take the steps, report on them, and return their record."""
     growth = Growth(store, asked)
     await growth.run(nodes)
     handovers, elections = count_new_leaders(nodes)
     report("Shards", len(await store.db.shard_map()))
-    if asked.shards == "auto":
+    if asked.keys and asked.shards == "auto":
         report("Largest shard, in times its limit", f"{growth.largest_shard():.2f}")
     report("Failed calls", f"{growth.failures.total()} of {sum(map(len, growth.calls.values())):,}")
     report("Handovers for balance", handovers)
@@ -234,13 +283,21 @@ async def grow(nodes: LocalProcesses, store: Engine, asked: argparse.Namespace) 
         name = f"The {asked.keys} store" if asked.keys else "SQLite"
         title = f"{name}: {asked.mib:,} MiB in rows of {asked.row_bytes:,} bytes"
         asked.plot.write_text(latency_chart.draw(title, growth.calls, growth.marks))
-    return growth.rows
+    return growth
 
 
-def add_node(nodes: LocalProcesses) -> None:
-    """Start a fourth node, and wait until it has its share."""
-    nodes.add("n4").start()
+def add_node(nodes: LocalProcesses, name: str) -> None:
+    """Start a further node, and wait until it has its share."""
+    nodes.add(name).start()
     nodes.wait_at_rest(timeout=PATIENT_SECONDS)
+
+
+def kill_each(nodes: LocalProcesses) -> None:
+    """Kill and restart each node in turn."""
+    for node in nodes.nodes.values():
+        node.kill()
+        node.start()
+        nodes.wait_caught_up(timeout=PATIENT_SECONDS)
 
 
 async def restore(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
@@ -264,13 +321,14 @@ async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
     """Run the benchmark on started nodes."""
     async with aegis.connect(nodes.url) as db:
         store = (Keys if asked.keys else Engine)(db)
-        acknowledged = await grow(nodes, store, asked)
+        growth = await grow(nodes, store, asked)
         if not asked.load_only:
             with timed("Restart of all nodes"):
                 nodes.kill_all()
                 nodes.start()
                 await store.ask_all()
-        report("Rows stored; acknowledged", f"{await store.count():,}; {acknowledged:,}")
+        report("Rows stored; acknowledged", f"{await store.count():,}; {growth.rows:,}")
+        report("Their checksums are equal", "yes" if await store.checksum() == growth.checksum else "NO")
     if not asked.load_only:
         nodes.stop()
         await restore(nodes, asked)
@@ -278,22 +336,22 @@ async def measure(nodes: LocalProcesses, asked: argparse.Namespace) -> None:
 
 def node_options(asked: argparse.Namespace) -> list[str]:
     """Return the flags of each node."""
-    engine = "SplittingRows" if asked.shards == "auto" else "Rows"
-    options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:{engine}"]
+    options = ["--store", asked.keys] if asked.keys else ["--state-machine", f"{growing_rows.__file__}:Rows"]
     return [*options, "--log-level", "debug"]  # at which shards log their handovers
 
 
 def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mib", type=int, default=2048, help="the size of all keys and values (2048)")
-    parser.add_argument("--shards", default="16", help="their fixed number, or auto (16)")
+    parser.add_argument("--mib", type=int, default=4096, help="the size of all keys and values (4096)")
+    parser.add_argument("--shards", default="auto", help="their fixed number, or auto (auto)")
     parser.add_argument("--row-bytes", type=int, default=100, help="the size of a key with its value (100)")
     parser.add_argument("--keys", nargs="?", const="disk", choices=("disk", "memory"), help="keys instead of SQLite")
     parser.add_argument("--strategy", choices=("hash", "range"), default="hash", help="of the shards (hash)")
     parser.add_argument("--random-keys", action="store_true", help="load the keys in scattered order, not ascending")
     parser.add_argument("--callers", type=int, default=1, help="how many load at the same time (1)")
     parser.add_argument("--load-only", action="store_true", help="skip the backup and all that follows it")
+    parser.add_argument("--split", action="store_true", help="split a shard of SQLite while the load goes on")
     parser.add_argument("--plot", type=Path, help="draw the latency over time into this SVG file")
     asked = parser.parse_args()
     shards = {"auto": True} if asked.shards == "auto" else {"shard_count": int(asked.shards)}

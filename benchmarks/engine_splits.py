@@ -1,9 +1,9 @@
-"""Measure how long calls wait, and count elections, while the shard of a storage engine splits.
+"""Measure how long calls wait, and count elections, while the shard of an engine on RocksDB splits.
 
 Three local nodes generate rows of 1 KiB in one shard. During its split, one caller writes to each half, and a third
 queries all shards. The first election of the new shard isn't counted. It needs free space of nine times the state.
 
-    python benchmarks/engine_splits.py [--engine SQLite RocksDB] [--mib 64 1024]
+    python benchmarks/engine_splits.py [--mib 64 1024]
 """
 
 import argparse
@@ -12,15 +12,13 @@ import os
 import sys
 import tempfile
 import time
-from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
-from itertools import product, takewhile
+from itertools import takewhile
 from pathlib import Path
 from random import Random
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
-from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, Splittable, TransactionalEngine, handles
 
 ROW_BYTES, TENANT_ROWS, TENANTS_PER_MIB = 1024, 64, 16
@@ -49,20 +47,13 @@ def key_of(tenant: int) -> bytes:
     return b"%08d" % tenant
 
 
-class Tenants(TransactionalEngine, Splittable):
-    """Consecutively numbered tenants with their rows. A subclass stores them."""
+class RocksDB(TransactionalEngine, Splittable):
+    """Consecutively numbered tenants with their rows. A checkpoint makes hard links.
 
-    @abstractmethod
-    def put(self, rows: Mapping[bytes, bytes]) -> None:
-        """Store rows."""
+    The metadata has the prefix "!", and so precedes the rows.
+    """
 
-    @abstractmethod
-    def delete(self, start: bytes, end: bytes) -> None:
-        """Delete a range of rows."""
-
-    @abstractmethod
-    def has_rows_from(self, start: bytes) -> bool:
-        """Return whether a row follows `start`."""
+    kind = "tenants-rocksdb"
 
     @handles(Generate)
     def _generate(self, command: Generate) -> None:
@@ -81,35 +72,6 @@ class Tenants(TransactionalEngine, Splittable):
             if not self.replica.owns(key_of(tenant)):
                 self.delete(key_of(tenant), key_of(tenant + 1))
         return tenants.stop if self.has_rows_from(key_of(tenants.stop)) else None
-
-
-class SQLite(SQLiteEngine, Tenants):
-    """An engine whose checkpoint copies its file."""
-
-    kind = "tenants-sqlite"
-    schema = "create table items (key primary key, value)"
-
-    def put(self, rows: Mapping[bytes, bytes]) -> None:
-        """Store rows."""
-        self.db.executemany("replace into items values (?, ?)", rows.items())
-
-    def delete(self, start: bytes, end: bytes) -> None:
-        """Delete a range of rows."""
-        self.db.execute("delete from items where key >= ? and key < ?", (start, end))
-
-    def has_rows_from(self, start: bytes) -> bool:
-        """Return whether a row follows `start`."""
-        return bool(self.db.execute("select 1 from items where key >= ? limit 1", (start,)).fetchall())
-
-    @handles(Count)
-    def _count(self, query: Count) -> int:
-        return int(self.db.execute("select count(*) from items").fetchone()[0])
-
-
-class RocksDB(Tenants):
-    """An engine whose checkpoint makes hard links. Its metadata has the prefix "!", and so precedes the rows."""
-
-    kind = "tenants-rocksdb"
 
     def open(self, directory: Path) -> None:
         """Open or create the database."""
@@ -174,7 +136,7 @@ class RocksDB(Tenants):
         self.rocks.Checkpoint(self.db).create_checkpoint(str(directory / "db"))
 
 
-async def longest_ms(call: Callable[[], Awaitable[object]], operation: "asyncio.Future[None]") -> int:
+async def longest_ms(call: Callable[[], Awaitable[object]], operation: asyncio.Future[None]) -> int:
     """Repeat `call` until `operation` is done, and return the duration of the slowest one."""
     longest = 0.0
     while not operation.done():
@@ -214,21 +176,20 @@ async def measure(nodes: LocalProcesses, mib: int) -> list[int]:
 def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--engine", nargs="+", choices=("SQLite", "RocksDB"), default=["SQLite", "RocksDB"])
     parser.add_argument("--mib", nargs="+", type=int, default=[64], help="sizes of the shard (64)")
     asked = parser.parse_args()
     sharding = aegis.Sharding("range", shard_count=1, split_bytes=0, auto_rebalance=False)
-    print("| Engine | MiB | Longest write, kept half, ms | New half, ms | Longest `query_all`, ms | Elections |")
-    print("| --- | ---: | ---: | ---: | ---: | ---: |")
-    for engine, mib in product(asked.engine, asked.mib):
-        options = ["--state-machine", f"{Path(__file__).resolve()}:{engine}"]
+    print("| MiB | Longest write, kept half, ms | New half, ms | Longest `query_all`, ms | Elections |")
+    print("| ---: | ---: | ---: | ---: | ---: |")
+    for mib in asked.mib:
+        options = ["--state-machine", f"{Path(__file__).resolve()}:RocksDB"]
         with (
             tempfile.TemporaryDirectory(prefix="engine-splits-") as directory,
             LocalProcesses(Path(directory), sharding=sharding, options=options) as nodes,
         ):
             nodes.start_and_wait()
             numbers = asyncio.run(measure(nodes, mib))
-        print(f"| {engine} | {mib} | {' | '.join(map(str, numbers))} |", flush=True)
+        print(f"| {mib} | {' | '.join(map(str, numbers))} |", flush=True)
 
 
 if __name__ == "__main__":

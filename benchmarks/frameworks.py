@@ -1,7 +1,7 @@
 """Compare the backends of `contrib` with Redis and with Django's database on SQLite, under gunicorn with four workers.
 
 Prints the medians of the rounds as a Markdown table. The contenders take turns, each with new data in every round.
-It needs Python 3.12, the packages of requirements/frameworks.txt, and redis-server on PATH.
+It needs the packages of requirements/frameworks.txt, and redis-server on PATH.
 
     python benchmarks/frameworks.py
 

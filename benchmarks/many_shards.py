@@ -2,7 +2,7 @@
 
 keys    16 hash shards beside one group: reads, writes and idle CPU time
 engine  examples/sql_engine.py in one group: lookups and inserts
-idle    the idle CPU time of 16, 64 and 256 shards, with keys and with that engine
+idle    the idle CPU time of 16, 64 and 256 shards, with keys and with examples/sharded_sql_engine.py
 
 Each round has new clusters, except in `idle`, where a start takes too long. Single groups run side by side, and take
 turns with short samples. A sharded cluster runs alone. A figure is the median of the rounds, with its quartiles.
@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from engine_rates import QUICK, TIMEOUT_SECONDS, WARM_UP_SECONDS, call_rate, sql_rate
 from helpers.report import parse_checkout
-from helpers.sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, VALUE_BYTES, Execute
+from helpers.sql_loads import CREATE, CREATE_READ_TABLE, ENGINE, SHARDED_ENGINE, VALUE_BYTES, Execute
 from helpers.usage import cpu_seconds
 
 from aegis_replication import Client, connect
@@ -43,7 +43,6 @@ KEYS = [b"key-%08d" % number for number in range(2000)]
 VALUE = bytes(VALUE_BYTES)
 KEY_LOADS = {"reads, 1 caller": 1, "reads, 64 callers": 64, "writes, 1 caller": 1, "writes, 64 callers": 64}
 LOADS = {"keys": [*KEY_LOADS], "engine": [*QUICK]}
-OPTIONS = {"keys": [], "engine": ["--state-machine", ENGINE]}
 _RANDOM = Random(1)
 
 
@@ -203,9 +202,10 @@ def run_cluster(machine: str, shards: int) -> None:
             while line := await asyncio.to_thread(sys.stdin.readline):
                 print(json.dumps(await take_sample(db, pids, *json.loads(line))), flush=True)
 
+    options = ["--state-machine", SHARDED_ENGINE if shards else ENGINE] if machine == "engine" else []
     with (
         tempfile.TemporaryDirectory(prefix="many-shards-") as root,
-        LocalProcesses(Path(root), sharding=local_sharding(shards or None, 3), options=OPTIONS[machine]) as cluster,
+        LocalProcesses(Path(root), sharding=local_sharding(shards or None, 3), options=options) as cluster,
     ):
         cluster.start_and_wait()
         cluster.wait_caught_up()

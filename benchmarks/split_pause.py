@@ -30,7 +30,7 @@ SHARD = 2
 TIMEOUT_SECONDS = 300.0
 
 
-async def slowest_write_ms(db: Client, key: bytes, operation: "asyncio.Future[object]") -> int:
+async def slowest_write_ms(db: Client, key: bytes, operation: asyncio.Future[object]) -> int:
     """Write `key` repeatedly until `operation` is done, and return the duration of the slowest write."""
     slowest = 0.0
     while not operation.done():

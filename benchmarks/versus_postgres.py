@@ -109,7 +109,7 @@ async def start_postgres(stack: AsyncExitStack, callers: int) -> System:
 
 def name_of(shards: int, checkout: str = "") -> str:
     """Return the heading of a cluster's column."""
-    return f"{shards or 'no'} shards" + (checkout and f" of {checkout}")
+    return f"{shards or 'default'} shards" + (checkout and f" of {checkout}")
 
 
 async def compare(options: argparse.Namespace) -> dict[str, System]:
@@ -147,7 +147,7 @@ def print_table(title: str, columns: dict[str, dict[tuple[str, int], list[float]
 def main() -> None:
     """Print the rates, the CPU times, and the ratios to each baseline."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--shards", type=int, nargs="+", default=[0, 16], help="0 is a cluster without shards")
+    parser.add_argument("--shards", type=int, nargs="+", default=[0, 16], help="0 is the default: one that can split")
     parser.add_argument("--callers", type=int, nargs="+", default=[1, 64])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS)
     parser.add_argument("--baseline", type=parse_checkout, nargs="+", default=[], metavar="CHECKOUT")

@@ -126,7 +126,7 @@ CONTENDERS = {
 @contextmanager
 def client_process(
     client: str, address: str, directory: Path, environment: Mapping[str, str]
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     """Run python_clients.py in `directory`, and kill it afterwards."""
     variables = {**os.environ, **environment}
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, (variables.get("PYTHONPATH"), str(HERE))))

@@ -8,7 +8,7 @@ docs/builders/change-feeds.md explains it.
 import asyncio
 import os
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ import msgspec
 import aegis_replication as aegis
 from aegis_replication.shard import Shard
 from aegis_replication.sqlite import SQLiteEngine
-from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, handles
+from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 
 PAGE_ROWS = 500
 
@@ -49,8 +49,8 @@ class ChangesAfter(Query[tuple[list[Change], Cursor]], frozen=True, tag=5):
     cursor: Cursor | None  # None: from the oldest change that is kept
 
 
-class FeedLinks(SQLiteEngine, Splittable):
-    """Keeps links and their changes for a day. The table `cursors` belongs to no key, so both halves keep it."""
+class FeedLinks(SQLiteEngine):
+    """Keeps links and their changes for a day. Each shard numbers its own changes, in `cursors`."""
 
     kind = "links-with-feed"
     schema = """
@@ -58,6 +58,9 @@ class FeedLinks(SQLiteEngine, Splittable):
         create table changes (number integer primary key, name text, url text);
         create table cursors (number integer primary key, time real);
     """
+    shard_by = {"links": "name", "changes": "name"}  # noqa: RUF012
+    local_tables = ("cursors",)
+    unique_per_shard = ("links(number)", "changes(number)")
     periodic_commands = {Expire(age=86_400): 60}  # noqa: RUF012
 
     @handles(Resolve)
@@ -106,21 +109,6 @@ class FeedLinks(SQLiteEngine, Splittable):
         for table in "changes", "cursors":  # the last one stays, for the next number and an idle consumer's cursor
             self.db.execute(f"delete from {table} where number < ?", [last])
 
-    def sizes(self) -> Iterator[tuple[str, int]]:
-        unit = self.db.execute("pragma page_count").fetchone()  # a row's chance is its size divided by this
-        for table in "links", "changes":
-            rows = f"select name, length(name) + ifnull(length(url), 0) as size from {table}"
-            sample = f"select name, max(size, ?1) from ({rows}) where abs(random() % ?1) < size"
-            yield from self.db.execute(sample, unit)
-
-    def prune(self, after: Any) -> int | None:
-        page = "select number, name from changes where number > ? order by number limit ?"
-        rows = self.db.execute(page, [after or 0, PAGE_ROWS]).fetchall()
-        others = [(number,) for number, name in rows if not self.replica.owns(name)]
-        for table in "links", "changes":  # a link has the number of the change that added it
-            self.db.executemany(f"delete from {table} where number = ?", others)
-        return rows[-1][0] if len(rows) == PAGE_ROWS else None
-
 
 async def follow(db: aegis.Client, path: Path, deliver: Callable[[Change], Awaitable[None]]) -> None:
     """Deliver each name's changes in order, until `db` closes. Continue from the cursors in the file `path`."""
@@ -157,7 +145,7 @@ async def patiently(call: Callable[[], Awaitable[Any]]) -> Any:
             return await call()
         except aegis.Unusable:  # it is Retryable too, so it must come first
             raise ClientClosed from None
-        except (aegis.NotYet, aegis.Retryable, aegis.DeadlineExceeded):
+        except aegis.NotYet, aegis.Retryable, aegis.DeadlineExceeded:
             await asyncio.sleep(0.1)
 
 

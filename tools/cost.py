@@ -33,7 +33,6 @@ VALUE = bytes(256)
 SEGMENT_BYTES = 2 * 1024 * 1024  # holds all writes of a run, and is quick to preallocate
 
 _PACKAGE = "aegis_replication."
-_COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>")  # inlined since Python 3.12
 
 
 class Cost(NamedTuple):
@@ -85,9 +84,9 @@ class CallCounter:
 
     def on_event(self, frame: FrameType, event: str, callee: Any) -> None:
         """Count one event of `sys.setprofile`."""
-        if event == "c_call" and callee.__name__ != "__enter__":  # reported only since Python 3.14
+        if event == "c_call" and callee.__name__ != "__enter__":  # a `with` counts once, by its exit
             name = _function_name(frame)
-        elif event == "call" and frame.f_code.co_name not in _COMPREHENSIONS:
+        elif event == "call":
             name = _function_name(frame) or _function_name(frame.f_back)
         else:
             return

@@ -123,7 +123,7 @@ def metrics_page() -> str:
     parts = [
         NOTICE,
         "# Metrics",
-        "[Collect metrics](../how-to/operations.md#collect-metrics) explains the labels, and has example queries.",
+        "[Collect metrics](../how-to/monitoring.md#collect-metrics) explains the labels, and has example queries.",
         _table(["Metric", "Type", "Labels", "Meaning"], rows),
     ]
     return "\n\n".join(parts) + "\n"

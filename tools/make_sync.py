@@ -121,9 +121,6 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 {imports}
 '''
 
-# How the annotations begin whose types are imported at their first use. They stay in quotes.
-LATE = ("server.", "aegis_replication.")
-
 TWIN_MODULE = "aegis_replication.sync._twin"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -170,8 +167,7 @@ def make_stub() -> str:
         if name not in (*async_only, *PROXIES.values())
     ]
     imports += [
-        "from typing import Annotated, Any, TypeAlias",
-        "from typing_extensions import TypeVar",
+        "from typing import Annotated, Any, TypeAlias, TypeVar",
         '_M = TypeVar("_M", bound=StateMachine, default=Any)',
         *(f'{name}: TypeAlias = Annotated[_M, "a proxy"]' for name in PROXIES.values()),
     ]
@@ -218,7 +214,7 @@ class Writer:
         assert isinstance(original, Function), f"{name} is neither a class nor a function"
         return self.function(original, source)
 
-    def function(self, original: Function, source: "Source") -> str:
+    def function(self, original: Function, source: Source) -> str:
         twin = ast.unparse(original.returns).strip("'") if original.returns else "None"
         self.need(source, original)
         # Only clients survive a fork.
@@ -232,7 +228,7 @@ class Writer:
             result = f"{twin}.around(database := {made}, StartingThread(database._start_on_demand, shared))"
         return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
 
-    def class_(self, original: ast.ClassDef, source: "Source") -> str:
+    def class_(self, original: ast.ClassDef, source: Source) -> str:
         name = original.name
         bases = [base.id for base in original.bases if isinstance(base, ast.Name) and base.id in TWINS]
         self.needed.add(source.alias_import)
@@ -246,9 +242,9 @@ class Writer:
                 parts.append(text)
         return "\n\n".join(parts)
 
-    def beginning(self, name: str, methods: list[Function], source: "Source") -> str:
+    def beginning(self, name: str, methods: list[Function], source: Source) -> str:
         """How a twin gets what it is the twin of."""
-        inner = f"    _inner: {source.alias}.{name}"
+        inner = f"    _inner: '{source.alias}.{name}'"  # in quotes, because a method may have the module's name
         if name not in ("LocalCluster", "TransactionCoordinator"):
             return inner
         original = next(method for method in methods if method.name == "__init__")
@@ -267,7 +263,7 @@ class Writer:
             "        self._thread = background_thread()"
         )
 
-    def method(self, owner: str, method: Function, source: "Source") -> str | None:
+    def method(self, owner: str, method: Function, source: Source) -> str | None:
         """Return the blocking twin of a method of the class `owner`; None if it has none."""
         name = method.name
         if name == "__aenter__" and owner in ("Database", "LocalCluster"):
@@ -304,8 +300,8 @@ class Writer:
         returns = for_blocking(ast.unparse(method.returns)) if method.returns else "None"
         decorators = [ast.unparse(each) for each in method.decorator_list]
         head = "".join(f"    @{each}\n" for each in decorators)
-        annotation = repr(returns) if returns == owner or returns.startswith(LATE) else returns
-        head += f"    def {name}(self{', ' * bool(signature(method))}{signature(method)}) -> {annotation}:\n"
+        parameters = f"self, {signature(method)}".removesuffix(", ")
+        head += f"    def {name}{type_parameters(method)}({parameters}) -> {returns}:\n"
         if "overload" in decorators:
             self.needed.add("from typing import overload")
             return f"{head.rstrip()} ..."
@@ -348,9 +344,9 @@ class Writer:
     def need_twins(self, names: list[str]) -> None:
         self.needed |= {f"from {TWINS[name]} import {name}" for name in names if TWINS[name] != self.module}
 
-    def need(self, source: "Source", node: Function) -> None:
+    def need(self, source: Source, node: Function) -> None:
         """Import what a signature names."""
-        parts: list[ast.AST] = [node.args]
+        parts: list[ast.AST] = [node.args, *node.type_params]
         if node.returns is not None:
             parts.append(node.returns)
         annotations = [node.returns, *(each.annotation for each in ast.walk(node.args) if isinstance(each, ast.arg))]
@@ -373,7 +369,7 @@ class Source:
         package, _, self.alias = self.module.rpartition(".")
         self.alias_import = f"from {package} import {self.alias}"
 
-    def defining(self, name: str) -> "Source":
+    def defining(self, name: str) -> Source:
         """Return the module that defines `name`, which this one may only export. A twin still imports this one."""
         _, home, *_ = (self.import_of(name) or f"from {self.module}").split()
         source = Source(home.removeprefix("aegis_replication."))
@@ -418,6 +414,11 @@ def signature(node: Function) -> str:
     if arguments.args.args and arguments.args.args[0].arg == "self":
         del arguments.args.args[0]
     return for_blocking(ast.unparse(arguments.args))
+
+
+def type_parameters(function: Function) -> str:
+    """Return the brackets that follow the name of a generic function, or ""."""
+    return f"[{', '.join(map(ast.unparse, function.type_params))}]" if function.type_params else ""
 
 
 def call_arguments(node: Function) -> str:

@@ -8,7 +8,7 @@ import sys
 import threading
 from importlib import _bootstrap_external
 
-# Wine aborts the process in CopyFile2. Without that function, shutil copies as it does in Python 3.11.
+# Wine aborts the process in CopyFile2. Without that function, shutil copies by reads and writes.
 del _winapi.CopyFile2
 
 _send, _sending = socket.socket.send, threading.RLock()

@@ -25,7 +25,7 @@ jobs:
         part: [check, quick, long, simulations, external, windows, extended]
     # .ci/run installs Debian's packages, as root. Ubuntu has Chromium only as a snap. The tests start PostgreSQL as nobody.
     container:
-      image: python:3.12-trixie
+      image: python:3.14-trixie
       # An init process reaps the orphans of killed nodes, and the strace tests trace processes.
       options: --init --cap-add SYS_PTRACE --shm-size 1g
     steps:
@@ -36,14 +36,18 @@ jobs:
       - name: Let root use the checkout, which another user owns
         run: git config --system --add safe.directory '*'
       # The interpreters of actions/setup-python are built for the runner's Ubuntu, not for this container.
-      - name: Put the newer Pythons of .ci/run on PATH
+      - name: Put the newest Python of .ci/run on PATH
         run: |
           python -m pip install --quiet "$(sed -n 's/^LOCK_TOOL := //p' Makefile)"
-          uv python install 3.14 3.15
+          uv python install 3.15
           uv python dir --bin >>"$GITHUB_PATH"
-      - name: Install micromamba, which provides Python for Windows and a newer SQLite
-        if: matrix.part == 'windows' || matrix.part == 'external'
+      - name: Install micromamba, which provides Python for Windows and two versions of SQLite
+        if: matrix.part == 'windows' || matrix.part == 'external' || matrix.part == 'extended'
         uses: mamba-org/setup-micromamba@v3
+      - if: matrix.part == 'external' || matrix.part == 'extended'
+        uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/external/porcupine/go.mod
       - run: bash .ci/run ${{ matrix.part }}
       - name: Keep the source archive and the wheel of a release
         if: matrix.part == 'check' && github.ref_type == 'tag'
@@ -59,12 +63,9 @@ jobs:
     timeout-minutes: 45
     strategy:
       fail-fast: false
-      matrix: # .ci/run covers 3.12 and 3.15
+      matrix: # .ci/run covers Linux
         include:
-          - { os: ubuntu-24.04, python: "3.11" }
-          - { os: ubuntu-24.04, python: "3.13" }
-          - { os: ubuntu-24.04, python: "3.14" }
-          - { os: macos-15, python: "3.13" }
+          - { os: macos-15, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
         with:

@@ -82,6 +82,7 @@ class BankEngine(SQLiteEngine):
 
     kind = "bank"
     schema = TABLES
+    shard_by = {"votes": "name", "accounts": "tenant", "history": "tenant", "bulk": "key"}  # noqa: RUF012
 
     @handles(Vote)
     def _vote(self, command: Vote) -> Any:

@@ -162,7 +162,7 @@ def aegis_transaction(directory: Path, seconds: float) -> float:
         return timed(lambda key: db.transact(lambda tx: tx.put(key, tx.get(key).value[::-1])), seconds)
 
 
-def open_sqlite(directory: Path, keys: list[bytes]) -> "closing[sqlite3.Connection]":
+def open_sqlite(directory: Path, keys: list[bytes]) -> closing[sqlite3.Connection]:
     """Create a database that flushes each commit, and store `keys` in it."""
     db = sqlite3.connect(directory / "items.db", isolation_level=None)
     db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; BEGIN")

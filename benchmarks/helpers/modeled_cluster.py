@@ -181,15 +181,15 @@ class ModeledCluster:
 
     def _catalog(self) -> Catalog:
         """Return the newest catalog that a node acts on."""
-        return max((node.engine.catalog for node in self.nodes.values()), key=lambda catalog: catalog.revision)
+        return max((node.groups.catalog for node in self.nodes.values()), key=lambda catalog: catalog.revision)
 
     def _leaders(self) -> dict[int, Replica]:
         """Return the leading replica of each group that holds keys and has a leader."""
         return {
             group: replica
             for node in self.nodes.values()
-            for group, replica in node.engine.replicas.items()
-            if replica.raft.is_leader and not (self.scenario.sharding and replica is node.engine.home)
+            for group, replica in node.groups.replicas.items()
+            if replica.raft.is_leader and not (self.scenario.sharding and replica is node.groups.home)
         }
 
     def _is_ready(self) -> bool:
@@ -266,7 +266,7 @@ class ModeledCluster:
         counters = Counter({process: process.cpu_seconds for process in (*self.nodes, *self.clients)})
         for process, node in self.nodes.items():
             counters.update(packets=process.packets, elections=node.notifications.total_elections)
-            for replica in node.engine.replicas.values():
+            for replica in node.groups.replicas.values():
                 counters.update(commands=replica.proposals.proposed, entries=replica.proposals.durations.count)
         return counters
 

@@ -12,6 +12,7 @@ from sql_engine import Select, SqlEngine  # noqa: E402
 
 # The values of `--state-machine`.
 ENGINE = f"{EXAMPLES / 'sql_engine.py'}:SqlEngine"
+SHARDED_ENGINE = f"{EXAMPLES / 'sharded_sql_engine.py'}:TenantsEngine"
 WITHOUT_READERS = f"{__file__}:WithoutReaders"
 
 KEY_BYTES, VALUE_BYTES = 32, 256

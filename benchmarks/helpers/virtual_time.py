@@ -75,7 +75,7 @@ class World:
         self._cores_free_at = [self.now] * shared_cores  # a heap
         self._due: list[tuple[float, float, int, Process]] = []  # a heap of (start, ready since, order, process)
 
-    def schedule(self, process: "Process", at: float) -> None:
+    def schedule(self, process: Process, at: float) -> None:
         """Run an iteration of `process` at `at` or as soon as it is free, unless an earlier one is scheduled."""
         at = max(at, process.busy_until)
         if at < process.due_at:
@@ -136,7 +136,7 @@ class Process(asyncio.AbstractEventLoop):
         self._offset += cpu_seconds + wait_seconds
         self._waited += wait_seconds
 
-    def deliver(self, socket: "Socket", data: bytes, at: float) -> None:
+    def deliver(self, socket: Socket, data: bytes, at: float) -> None:
         """Make `data` readable on one of this process's sockets at the time `at`. Empty data ends the connection."""
         heappush(self._arrivals, (at, next(self.world.order), socket, data))
         self.world.schedule(self, at)
@@ -217,7 +217,7 @@ class Process(asyncio.AbstractEventLoop):
 
     async def create_connection(
         self, factory: Callable[[], asyncio.Protocol], host: str, port: int
-    ) -> tuple["Socket", asyncio.Protocol]:
+    ) -> tuple[Socket, asyncio.Protocol]:
         """Connect to the virtual process that listens at `port`. Raises ConnectionRefusedError if there is none."""
         if port not in self.world.listeners:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "no virtual process listens there")
@@ -243,7 +243,7 @@ class Socket(asyncio.Transport):
     As in uvloop, writes leave at the end of the iteration, unless the limit of the write buffer is 0.
     """
 
-    peer: "Socket"
+    peer: Socket
 
     def __init__(self, process: Process, factory: Callable[[], asyncio.Protocol]) -> None:
         super().__init__({"peername": ("127.0.0.1", 0)})

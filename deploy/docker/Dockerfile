@@ -1,5 +1,5 @@
 # Build from the root of the repository: docker build -f deploy/docker/Dockerfile -t aegis-replication:local .
-ARG BASE=python:3.13-slim-bookworm
+ARG BASE=python:3.14-slim-trixie
 
 FROM ${BASE} AS build
 ARG EXTRAS=cli,fast,http,cert,disk

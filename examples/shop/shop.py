@@ -36,6 +36,8 @@ class Shop(SQLAlchemyEngine):
 
     kind = "shop"
     migrations = "migrations"
+    shard_by = (Order.customer,)
+    unique_per_shard = ("orders(id)",)  # it is random, so no other shard has it
 
     @aegis.command
     def place(self, customer: ShardKey[str], item: str) -> UUID:
@@ -53,7 +55,7 @@ class Shop(SQLAlchemyEngine):
 
 async def main() -> None:
     """Place orders before and after the loss of a node."""
-    async with aegis.LocalCluster(3, shards=4, state_machine=Shop) as cluster:
+    async with aegis.LocalCluster(3, state_machine=Shop) as cluster:
         db = cluster.client()
         await db.call_all(Shop.upgrade.request("0001"))  # on a new cluster, and after each deploy of a revision
         shop = db.machine(Shop)

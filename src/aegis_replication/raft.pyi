@@ -1,7 +1,5 @@
 # What type checkers see of raft.py, which imports RaftNode at its first use.
 
-from typing import Final
-
 from aegis_replication._base.ids import NodeId as NodeId
 from aegis_replication._core.consensus.changes import AddLearner as AddLearner
 from aegis_replication._core.consensus.changes import Demote as Demote
@@ -45,5 +43,3 @@ __all__ = [
     "Replace",
     "SetAddress",
 ]
-
-CALLS_MAX: Final[int]

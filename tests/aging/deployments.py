@@ -70,14 +70,14 @@ class Deployment:
         for _ in range(2):  # the first request takes a snapshot, and the second discards the log
             await self._wait_for_snapshots()
             for node in self.nodes:
-                for replica in node.engine.replicas.values():
+                for replica in node.groups.replicas.values():
                     replica.snapshots.discard_log(replica.raft.log.committed)
                 node._driver.on_store_changed()
         await self._wait_for_snapshots()
 
     async def _wait_for_snapshots(self) -> None:
         """Let the followers catch up, and wait until no replica saves a snapshot."""
-        flows = [replica.snapshot_flow for node in self.nodes for replica in node.engine.replicas.values()]
+        flows = [replica.snapshot_flow for node in self.nodes for replica in node.groups.replicas.values()]
         await asyncio.sleep(0.2)
         while any(flow.is_saving_or_requested for flow in flows):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
@@ -89,9 +89,9 @@ class Deployment:
         await self.settle()
         items = [item async for item in self.db.scan()]
         assert {item.key for item in items} >= set(KEYS)
-        replicas = [replica for node in self.nodes for replica in node.engine.replicas.values()]
+        replicas = [replica for node in self.nodes for replica in node.groups.replicas.values()]
         states = {each.group: sum(map(len, each.machine.freeze())) for each in replicas}
-        if objects := self.nodes[0].engine.objects:
+        if objects := self.nodes[0].groups.objects:
             states[OWN_GROUP] = sum(piece.size_bytes for piece in objects.store.freeze({}))
         layout = await self.db.shard_map()
         return {

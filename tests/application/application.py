@@ -237,7 +237,7 @@ class Bank:
                     self.history.expiry_reads.append(ExpiryRead("while the lease was valid", keys, found))
                 impatience.reschedule(None)
                 patient_until = now() + min(lease.remaining, self.db.timeout) - 0.001
-        except (aegis.LeaseLost, aegis.OutcomeUnknown):
+        except aegis.LeaseLost, aegis.OutcomeUnknown:
             self.history.counts["leases lost or interrupted"] += 1
             return
         self.history.counts["leases"] += 1

@@ -9,7 +9,7 @@ from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.queues.claim import JobCommit
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._core.sharding import merge_machine
+from aegis_replication._core.keys.shards import merge_machine
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.simulation.mutants import MUTANTS
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead

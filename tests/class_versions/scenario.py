@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 import aegis_replication as aegis
-from aegis_replication._core.services.classes.services import ClassServices
+from aegis_replication._core.classes.services import ClassServices
 from aegis_replication._server.node import Node
 from aegis_replication.cluster import Cluster
 from tests.application.cluster import SimulatedCluster
@@ -202,7 +202,7 @@ class Run:
         await asyncio.sleep(1)  # the followers catch up
         states: dict[tuple[int, int], bytes] = {}
         for name, node in cluster.nodes.items():
-            for group, replica in node.engine.replicas.items():
+            for group, replica in node.groups.replicas.items():
                 if isinstance(replica.machine_services, ClassServices):
                     instances = replica.machine_services.calls.instances
                     state = b"".join(instances.freeze_for_comparison(instances.freeze))

@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._keys.store.memory import MemoryStore

@@ -1,4 +1,4 @@
-"""The layers and names on docs/architecture.md are those of the package."""
+"""The layers and names on docs/internals/architecture.md are those of the package."""
 
 import re
 from configparser import ConfigParser
@@ -6,7 +6,7 @@ from importlib import import_module
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "architecture.md").read_text(encoding="utf-8")
 
 
 def layers() -> str:
@@ -34,7 +34,7 @@ def test_documented_layers_match_import_contracts() -> None:
     drawn = re.search(r"<!-- layers -->\n```\n(.*?)\n```\n<!-- /layers -->", PAGE, re.DOTALL)
 
     assert drawn is not None
-    assert drawn[1] == layers(), f"copy this into docs/architecture.md:\n{layers()}"
+    assert drawn[1] == layers(), f"copy this into docs/internals/architecture.md:\n{layers()}"
 
 
 def test_table_of_packages_lists_every_layer() -> None:
@@ -51,7 +51,7 @@ def test_every_name_on_the_page_exists() -> None:
     missing = sorted(name for name in names if not exists(name))
 
     assert len(names) > 50
-    assert not missing, f"renamed or gone; put the new names into docs/architecture.md: {missing}"
+    assert not missing, f"renamed or gone; put the new names into docs/internals/architecture.md: {missing}"
 
 
 def test_name_check_detects_missing_names() -> None:

@@ -8,8 +8,8 @@ import sys
 import textwrap
 from pathlib import Path
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.engine_shard import EndPruning
+from aegis_replication._core.engines.shards.machine import EndPruning
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication.log import FORMAT_HIGHEST
 
 ROOT = Path(__file__).parents[2]

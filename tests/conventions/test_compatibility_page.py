@@ -10,10 +10,8 @@ from aegis_replication import __version__
 from aegis_replication.log import ENTRY_FORMATS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
-VERSIONS = (REFERENCE / "compatibility.md").read_text(encoding="utf-8")
-FORMATS = (
-    (REFERENCE.parent / "data-files.md").read_text(encoding="utf-8").split("\n## Entry formats")[1].split("\n## ")[0]
-)
+DATA_FILES = (REFERENCE.parent / "internals" / "data-files.md").read_text(encoding="utf-8")
+FORMATS = DATA_FILES.split("\n## Entry formats")[1].split("\n## ")[0]
 SAME, _, RENAMED = (REFERENCE / "rust-crate.md").read_text(encoding="utf-8").partition("## Renamed items")
 
 
@@ -35,7 +33,7 @@ def test_documented_names_can_be_imported() -> None:
 
 def test_every_entry_format_is_listed() -> None:
     assert [int(each) for each in re.findall(r"^\| (\d+) \|", FORMATS, re.MULTILINE)] == list(ENTRY_FORMATS)
-    assert f"#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
+    assert f"#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in DATA_FILES
 
 
 def test_this_release_is_listed_with_its_entry_format() -> None:

@@ -30,7 +30,6 @@ UNCHECKED = {
         "--batch --queue-name --enable-threads --lazy-apps --max-requests --preload --py-call-uwsgi-fork-hooks"
     ),
     "docs/performance.md": "--how",
-    "docs/reference/details/typed-values.md": "--typed",
 }
 
 

@@ -1,11 +1,11 @@
-"""Check that the queries in docs/how-to/operations.md use only a node's metrics."""
+"""Check that the queries in docs/how-to/monitoring.md use only a node's metrics."""
 
 import re
 from pathlib import Path
 
 from aegis_replication._server.observability.metrics import METRICS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "operations.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "monitoring.md").read_text(encoding="utf-8")
 
 
 def test_example_queries_use_only_existing_metrics() -> None:

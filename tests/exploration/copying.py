@@ -10,6 +10,7 @@ import msgspec
 
 from aegis_replication.log import EntryId
 from aegis_replication.raft import RaftConfig
+from tests.support.attributes import attributes_of
 
 # No host changes its RaftConfig.
 _IMMUTABLE = (NoneType, int, float, str, bytes, frozenset, Enum, FunctionType, EntryId, RaftConfig)
@@ -47,11 +48,11 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
     else:
         # The copy is recorded before its attributes, which may refer back to it.
         copy = copies[id(value)] = object.__new__(kind)
-        if hasattr(value, "__dict__"):
-            copy.__dict__ = _copy_values(vars(value), copies)
+        if hasattr(value, "__slots__"):
+            for name, each in _copy_values(attributes_of(value), copies).items():
+                setattr(copy, name, each)
         else:
-            for name in kind.__slots__:
-                setattr(copy, name, _copy(getattr(value, name), copies))
+            copy.__dict__ = _copy_values(vars(value), copies)
     copies[id(value)] = copy
     return copy
 

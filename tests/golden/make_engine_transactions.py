@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import aegis_replication as aegis
-from aegis_replication._core.sharding import resolver
+from aegis_replication._core.assembly import resolver
 from aegis_replication._core.transactions.commands import Commit, Decide, Forget, Prepare, Resolve
 from tests.golden.make_nodes import without_owner
 from tests.support.engine_steps import TriedSqlite, TriedTally, decided_by, part, send, shards_of

@@ -18,7 +18,7 @@ async def main(path: Path) -> None:
     """Write the samples with frequent snapshots, and once more without."""
     for place, limits in (("snapshot", ObjectLimits(snapshot_log_bytes=1, history_bytes=1)), ("log", ObjectLimits())):
         async with aegis.open(DirectoryStorage.open(path, Identity("aegis", "n1", 1), segment_bytes=64 * 1024)) as db:
-            db.node.engine.open_objects().store.limits = limits
+            db.node.groups.open_objects().store.limits = limits
             for name, calls in CALLS.items():
                 for call in calls:
                     await db.crdt(f"{place}/{name}", name).change(*call)

@@ -17,7 +17,7 @@ import aegis_replication as aegis
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.cluster import Cluster
 from aegis_replication.sqlite import RecordedSQLiteEngine
-from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, handles
+from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 from tests.golden.make_nodes import without_owner
 
 NAMES = [*"abcdefgh"]
@@ -32,9 +32,10 @@ class Rows(Query[list[tuple[str, object, str]]], frozen=True, tag=2):
     pass
 
 
-class Samples(RecordedSQLiteEngine, Splittable):
+class Samples(RecordedSQLiteEngine):
     kind = "samples"
     schema = "create table samples (name, value, id, unique (name, value))"
+    shard_by = {"samples": "name"}  # noqa: RUF012
 
     @handles(Add)
     def add(self, command):
@@ -42,7 +43,7 @@ class Samples(RecordedSQLiteEngine, Splittable):
         with self.db:
             self.db.executemany(insert, [(command.name, value, new) for value in VALUES[:-1]])
         with suppress(KeyError), self.db:
-            self.db.execute("delete from samples")
+            self.db.execute("delete from samples where name = ?", [command.name])
             raise KeyError
         with suppress(sqlite3.IntegrityError):  # its first row stays
             values = {"name": command.name, "value": VALUES[-1], "id": new}
@@ -52,12 +53,6 @@ class Samples(RecordedSQLiteEngine, Splittable):
     @handles(Rows)
     def rows(self, query):
         return self.db.execute("select * from samples")
-
-    def prune(self, after):
-        [(name,)] = self.db.execute("select min(name) from samples where name > ?", [after or ""])
-        if name and not self.replica.owns(name):
-            self.db.execute("delete from samples where name = ?", [name])
-        return name
 
 
 async def fill(root: Path) -> None:

@@ -60,7 +60,12 @@ async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await written(monkeypatch) == REGISTERED
+    keys = await written(monkeypatch)
+    defaults = [keys.pop(key) for key in [*keys] if key.endswith("\0defaults")]  # which the golden file predates
+
+    assert keys == REGISTERED
+    start = "4104143100,4102eafccecdff,410413fe323500,4104150131393900,0100ff00,"
+    assert sorted(each.startswith(start) for each in defaults) == [False, True]  # an unfinished build has them too
 
 
 @variants.quick("unregistered")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
 from aegis_replication.state_machine.index_commands import has_seal, status_keys_of

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of, shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.shard.catalog import MergeOrder
 

@@ -20,7 +20,6 @@ WITH_SHARDS = [f"nodes-{commit}.tar.xz" for commit in COMMITS]
 
 def unpack(name: str, into: Path, *folders: str) -> None:
     with tarfile.open(Path(__file__).with_name(name)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # there since Python 3.11.4
         archive.extractall(into, [member for member in archive if member.name.startswith(folders)])
 
 

@@ -8,6 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.sqlite import _replaying
+from tests.golden.make_marked_declaration import OwnObjects, Undeclared
 from tests.golden.make_recorded_engine import NAMES, VALUES, Add, Rows, Samples
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -16,9 +17,6 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 class WithoutHandlers(Samples):
     def add(self, command):
         raise aegis.CommandFailed("Removed", "")
-
-    def prune(self, after):
-        raise NotImplementedError
 
 
 @pytest.mark.parametrize("entry_format", [15, 16])
@@ -41,3 +39,13 @@ async def test_replay_of_the_stored_logs_makes_the_stored_rows_without_any_handl
     assert sorted(repr(row[:2]) for rows in stored for row in rows) == sorted(
         repr((n, v)) for n in NAMES for v in VALUES
     )
+
+
+@pytest.mark.parametrize(("name", "mark"), [("marked", ["aegis_unchecked"]), ("checked", [])])
+async def test_replay_of_the_stored_logs_marks_the_declaration_and_removes_the_mark(name, mark, tmp_path):
+    with tarfile.open(Path(__file__).with_name("marked-declaration-16.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    shutil.rmtree(tmp_path / name / "machines/1/engine-state")
+
+    async with aegis.open(tmp_path / name, state_machine=Undeclared) as db:
+        assert await db.query(OwnObjects()) == ["aegis_shard_by", *mark]

@@ -17,6 +17,12 @@ EACH_ENGINE = pytest.mark.parametrize("engine", ENGINES)
 ENGINE_LAYOUTS = pytest.mark.parametrize("layout", make_release_engines.LAYOUTS)
 
 
+def engine_for(name, layout):
+    """Return an engine of the release. With shards, it has the declaration that they now need."""
+    declaration = {"shard_by": {"customers": "name", "orders": "customer"}, "unique_per_shard": ["orders(id)"]}
+    return type("Shop", (ENGINES[name],), declaration if layout == "shards" else {})
+
+
 def store_of(layout):
     if layout.startswith("disk"):
         pytest.importorskip("rocksdict")
@@ -69,7 +75,7 @@ async def test_stopped_engine_and_its_backup_have_all_rows(engine, layout, tmp_p
     await aegis.restore(path.with_suffix(".backup"), tmp_path / "restored", cluster="new")
 
     for directory in path, tmp_path / "restored":
-        async with aegis.open(directory, state_machine=ENGINES[engine]) as db:
+        async with aegis.open(directory, state_machine=engine_for(engine, layout)) as db:
             assert as_json(await db.query_all(Rows())) == read_answers(path)
             assert await db.call(Place("a", "tea")) == 9
 
@@ -80,8 +86,9 @@ async def test_stopped_engine_and_its_backup_have_all_rows(engine, layout, tmp_p
 @EACH_ENGINE
 async def test_engine_applies_the_entries_that_its_files_lack(engine, layout, size, tmp_path):
     path = unpack(f"engine-{engine}-0.10.0", f"unapplied-{layout}-{size}", tmp_path)
+    machine = engine_for(engine, layout)
 
-    async with aegis.LocalCluster(size, directory=path, state_machine=ENGINES[engine], timeout=60) as cluster:
+    async with aegis.LocalCluster(size, directory=path, state_machine=machine, timeout=60) as cluster:
         if size > 1:
             await cluster.kill("n1")  # the only node that lacked nothing
         assert as_json(await cluster.client(timeout=60).query_all(Rows())) == read_answers(path)

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine.coordination import Lease
 

@@ -146,6 +146,8 @@ class Caller:
         record, options = self._record_for(scope, key), {"ttl": ttl, "keep_ttl": True}
         if scope.table.get(key) or key in scope.table.invalid:
             ttl = TTL_SECONDS if key in self.expiring else None
+        elif ttl is None:
+            options = {}  # `keep_ttl` alone refuses an absent record
         live = partial(scope.users.put, key, record, **options)
         call = self._random.choice([live, partial(scope.instance.transact, {key: record}, **options)])
         await self._store(scope, key, record, call, ttl, "writes with keep_ttl")

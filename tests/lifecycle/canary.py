@@ -24,7 +24,7 @@ class Canary:
 
     def replica(self, node: Node) -> Replica:
         """Return a node's replica of the key's group. Raises Unavailable unless it has a state."""
-        replica = node.running.engine.replicas.get(self.group) if node.running else None
+        replica = node.running.groups.replicas.get(self.group) if node.running else None
         if not (replica and replica.commands.status.is_usable):
             raise Unavailable(f"{node.name} has no state of group {self.group}")
         return replica

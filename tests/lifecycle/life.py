@@ -10,7 +10,7 @@ from tests.lifecycle.births import BIRTHS
 from tests.lifecycle.invariants import USERS_IN_FORCE
 from tests.lifecycle.nodes import Node
 from tests.lifecycle.operator import Operator
-from tests.lifecycle.procedures import PROCEDURES
+from tests.lifecycle.procedures import PROCEDURES, members
 
 PROCEDURES_PER_RUN = 8
 PROCEDURES_BEFORE_ENDING = 4
@@ -24,6 +24,9 @@ async def live(op: Operator) -> None:
     birth = op.plan.birth or _draw(op, {name: each.weight for name, each in BIRTHS.items()})
     op.record.counts[f"birth: {birth}"] += 1
     await BIRTHS[birth].run(op)
+    if op.sharding and len(op.members) < op.sharding.replication_factor:  # as `shard_by` has implied it
+        await op.wait_for_healthy_status()
+        await members.join_for_replicas(op)
     for workload in op.workloads:
         await workload.prepare()
     for name in op.plan.script.split() or _draw_procedures(op):

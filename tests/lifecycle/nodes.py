@@ -58,12 +58,12 @@ class Node:
     @property
     def rafts(self) -> dict[int, Raft]:
         """Its replicas, by group."""
-        return {group: each.raft for group, each in self.running.engine.replicas.items()} if self.running else {}
+        return {group: each.raft for group, each in self.running.groups.replicas.items()} if self.running else {}
 
     @property
     def home(self) -> Raft | None:
         """Its replica of the catalog, or of the only group."""
-        return self.running and self.running.engine.home.raft
+        return self.running and self.running.groups.home.raft
 
 
 class Nodes:

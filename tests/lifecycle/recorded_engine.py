@@ -10,7 +10,7 @@ from aegis_replication.sqlite import RecordedSQLiteEngine
 from aegis_replication.storage_engine import handles
 from tests.lifecycle.engines import AMOUNT_MAX, TYPO, Book, Put, can_meet_typo
 from tests.lifecycle.processes import CURRENT, Process
-from tests.lifecycle.sqlite_engine import SQLiteRegisters
+from tests.lifecycle.sqlite_engine import INVOICE_TABLES, SHARD_BY, UndeclaredRegisters
 
 _VERSIONS: dict[Process, int] = {}
 
@@ -23,14 +23,14 @@ class Summary(NamedTuple):
     computed: int  # the same number, as the handlers have read and stored it
 
 
-class RecordedRegisters(SQLiteRegisters, RecordedSQLiteEngine):
+class UndeclaredRecordedRegisters(UndeclaredRegisters, RecordedSQLiteEngine):
     """An engine whose replicas differ if they run a handler, and which loses updates if a recording is stale."""
 
     schema = f"""
         create table registers (key text primary key, value, origin);
         create table entries (key text, transfer int, amount int check (amount <= {AMOUNT_MAX}), origin);
-        create table writes (counted int, computed int, origin);
-        insert into writes values (0, 0, '');
+        create table writes (key text primary key, counted int, computed int, origin);
+        {INVOICE_TABLES}
     """
 
     @handles(Put)
@@ -53,30 +53,28 @@ class RecordedRegisters(SQLiteRegisters, RecordedSQLiteEngine):
             self.db.execute("update registers set value = ?, origin = ? where rowid = ?", [value, _origin(), rowid])
         else:
             self.db.execute("replace into registers values (?, ?, ?)", [key, value, _origin()])
-        self._count_write()
+        self._count_write(key)
 
-    def _count_write(self) -> None:
-        [(known,)] = self.db.execute("select computed from writes")
-        self.db.execute("update writes set counted = counted + 1, computed = ?, origin = ?", [known + 1, _origin()])
-
-    def prune(self, after: str | None) -> str | None:
-        """Visit one to three keys, depending on the version."""
-        self._count_write()
-        for _ in range(1 + _version() % 3):
-            if not (after := super().prune(after)):
-                break
-        return after
+    def _count_write(self, key: str) -> None:
+        [(known,)] = self.db.execute("select ifnull(max(computed), 0) from writes where key = ?", [key])
+        update = "counted = counted + 1, computed = excluded.computed, origin = excluded.origin"
+        row = [key, known + 1, _origin()]
+        self.db.execute(f"insert into writes values (?, 1, ?, ?) on conflict do update set {update}", row)
 
     def digest(self) -> bytes:
         """Return the encoded `Summary`, so that the nodes' own comparison covers the hidden ids too."""
-        tables = ("registers", "entries", "writes")
+        tables = ("registers", "entries", "invoices", "prices", "writes")
         rows = [self.db.execute(f"select rowid, * from {table} order by 1").fetchall() for table in tables]
-        [(_, counted, computed, _)] = rows[-1]
+        counted, computed = (sum(row[column] for row in rows[-1]) for column in (2, 3))
         return msgspec.msgpack.encode(Summary(hashlib.sha256(msgspec.msgpack.encode(rows)).digest(), counted, computed))
 
     def summary(self) -> Summary:
         """Return the summary of the committed state."""
         return msgspec.msgpack.decode(self.digest(), type=Summary)
+
+
+class RecordedRegisters(UndeclaredRecordedRegisters):
+    shard_by = SHARD_BY | {"writes": "key"}
 
 
 def _version() -> int:

@@ -1,20 +1,60 @@
-"""The storage engine of `engines`, built on `SQLiteEngine`."""
+"""The storage engine of `engines`, built on `SQLiteEngine`, with and without its declaration. It also has invoices."""
 
 from pathlib import Path
 
 from aegis_replication.sqlite import SQLiteEngine
-from aegis_replication.storage_engine import Splittable, handles
+from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 from tests.lifecycle.engines import AMOUNT_MAX, Book, Get, Put, Show, Statement
 from tests.lifecycle.processes import CURRENT
 
+INVOICE_TABLES = """
+    create table prices (version integer primary key);
+    create table invoices (id integer primary key autoincrement, tenant text, number int);
+    create index by_tenant on invoices (tenant);
+"""
+SHARD_BY = {"registers": "key", "entries": "key", "invoices": "tenant", "prices": None}
 
-class SQLiteRegisters(SQLiteEngine, Splittable):
+
+class AddPrice(Command[None], frozen=True, tag=5):
+    version: int
+
+
+class Prices(Query[list[int]], frozen=True, tag=6):
+    pass
+
+
+class Bill(Command[int], frozen=True, tag=7):
+    """Stores an invoice, and returns its generated id. One for an `other` tenant breaks a rule."""
+
+    tenant: ShardKey[str]
+    number: int
+    other: str = ""
+
+
+class Invoices(Query[list[tuple[int, int]]], frozen=True, tag=8):
+    """Returns the id and the number of each of a tenant's invoices."""
+
+    tenant: ShardKey[str]
+
+
+class AllInvoices(Query[list[tuple[int, int]]], frozen=True, tag=9):
+    pass
+
+
+class KeepStrayRow(Command[None], frozen=True, tag=10):
+    """Stores or deletes a row without a key, which breaks a rule."""
+
+    is_kept: bool
+
+
+class UndeclaredRegisters(SQLiteEngine):
     """An engine that reports its flushes to the disk, which can't observe those of SQLite's native code."""
 
     kind = "registers"
     schema = f"""
         create table registers (key text primary key, value);
         create table entries (key text, transfer int, amount int check (amount <= {AMOUNT_MAX}));
+        {INVOICE_TABLES}
     """
 
     @handles(Put)
@@ -38,16 +78,32 @@ class SQLiteRegisters(SQLiteEngine, Splittable):
         counts = self.db.execute("select transfer, count(*) from entries where key = ? group by 1", [command.account])
         return Statement(balance or 0, dict(counts))
 
-    def prune(self, after: str | None) -> str | None:
-        """Visit one key in each call, so that the pruning takes several entries."""
-        [(key,)] = self.db.execute("select min(key) from registers where key > ?", [after or ""])
-        if key and not self.replica.owns(key):
-            self.db.execute("delete from registers where key = ?", [key])
-            self.db.execute("delete from entries where key = ?", [key])
-        return key
+    @handles(AddPrice)
+    def add_price(self, command: AddPrice) -> None:
+        self.db.execute("insert into prices values (?)", [command.version])
 
-    def sizes(self) -> list[tuple[str, int]]:
-        return self.db.execute("select key, 10 from registers").fetchall()
+    @handles(Prices)
+    def prices(self, _: Prices) -> list[int]:
+        return [version for (version,) in self.db.execute("select version from prices order by 1")]
+
+    @handles(Bill)
+    def bill(self, command: Bill) -> int:
+        add = "insert into invoices (tenant, number) values (?, ?) returning id"
+        return self.db.execute(add, [command.other or command.tenant, command.number]).fetchone()[0]
+
+    @handles(Invoices)
+    def invoices(self, query: Invoices) -> list[tuple[int, int]]:
+        return self.db.execute("select id, number from invoices where tenant = ?", [query.tenant]).fetchall()
+
+    @handles(AllInvoices)
+    def all_invoices(self, _: AllInvoices) -> list[tuple[int, int]]:
+        return self.db.execute("select id, number from invoices").fetchall()
+
+    @handles(KeepStrayRow)
+    def keep_stray_row(self, command: KeepStrayRow) -> None:
+        self.db.execute("delete from registers where key is null")
+        if command.is_kept:
+            self.db.execute("insert into registers (key) values (null)")
 
     def open(self, directory: Path) -> None:
         self._directory = directory
@@ -68,3 +124,7 @@ class SQLiteRegisters(SQLiteEngine, Splittable):
         for disk in () if process.is_dead else process.disks:
             for path in [*self._directory.iterdir(), self._directory]:
                 disk.on_flushed(path.stat().st_ino)
+
+
+class SQLiteRegisters(UndeclaredRegisters):
+    shard_by = SHARD_BY

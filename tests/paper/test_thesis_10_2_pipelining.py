@@ -30,6 +30,16 @@ def appends_to(raft: CheckedRaft, peer: str) -> list[AppendEntries]:
     return [message for target, message in settle(raft) if target == peer and isinstance(message, AppendEntries)]
 
 
+def test_followers_at_the_same_entry_share_one_append() -> None:
+    raft = replicating()
+
+    put(raft)
+
+    first, second = (message for _, message in settle(raft) if isinstance(message, AppendEntries))
+    assert first.entries
+    assert first is second
+
+
 def test_appends_are_pipelined_without_waiting_for_acks() -> None:
     """Thesis §10.2.1: the leader optimistically updates nextIndex as soon as it has sent entries."""
     raft = replicating()

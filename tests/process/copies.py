@@ -23,7 +23,7 @@ from typing import Any
 
 import aegis_replication
 from aegis_replication._classes.member_programs import describe_commands
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from tests.process import launch_node
 
 PAUSE_SECONDS = 0.01

@@ -30,9 +30,9 @@ FORBIDDEN = (
 ALLOWED = {
     "_core.auth": "rules",
     "_core.consensus": "cluster_settings messages peer_info",
-    "_core.coordination.client": "cursors feed recipes validity",
+    "_core.coordination": "cursors feed recipes validity",
     "_core.protocol": "admin backup_head management status wire",
-    "_core.sharding": "engine_batches",
+    "_core.engines.shards": "batches",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
     "queue_layout txn _methods _request_codecs _requests _shard_keys",
@@ -41,7 +41,7 @@ ALLOWED = {
     "signatures state_containers state_round_trip type_forms",
 }
 # `open` checks at once that a node can run the classes, with the code that runs them.
-ALLOWED_WITH_CLASSES = "_classes."
+ALLOWED_WITH_CLASSES = "_classes.", "_keys.instances.meanings"
 
 SHOP = """
 import aegis_replication as aegis

@@ -10,7 +10,7 @@ from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._core.consensus import membership
 from aegis_replication._core.consensus.changes import raise_format
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.services.keys.ticking import Ticker
+from aegis_replication._core.keys.ticking import Ticker
 from aegis_replication._server.shared_notes import Notes, write_notes
 from aegis_replication.cli.main import main
 from aegis_replication.cli.target import Target

@@ -469,7 +469,7 @@ def test_running_demo_can_be_controlled_from_a_second_terminal(tmp_path):
 @pytest.mark.long
 def test_demo_runs_an_engine_on_sqlite_with_shards(tmp_path):
     own, votes = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}, sqlite_votes.__file__
-    words = "demo", "--nodes", "1", "--shards", "2", "--state-machine", f"{votes}:Votes", "-o", "jsonl"
+    words = "demo", "--nodes", "1", "--shards", "2", "--state-machine", f"{votes}:SplittableVotes", "-o", "jsonl"
     with subprocess.Popen(
         [sys.executable, "-m", "aegis_replication.cli.main", *words], env=os.environ | own, stdout=subprocess.PIPE
     ) as demo:
@@ -486,8 +486,9 @@ def test_demo_runs_an_engine_on_sqlite_with_shards(tmp_path):
 def test_demo_says_why_its_shards_cannot_open(tmp_path):
     (tmp_path / "typo.py").write_text(Path(sqlite_votes.__file__).read_text().replace("create table", "create tables"))
     own = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}
+    engine = f"{tmp_path / 'typo.py'}:SplittableVotes"
 
-    ran = run_aegis("demo", "--nodes", "1", "--shards", "2", "--state-machine", f"{tmp_path / 'typo.py'}:Votes", **own)
+    ran = run_aegis("demo", "--nodes", "1", "--shards", "2", "--state-machine", engine, **own)
 
     assert ran.returncode != exit_codes.OK
     assert re.search(rb"^aegis: shard \d has stopped .*Votes.schema fails", ran.stderr)

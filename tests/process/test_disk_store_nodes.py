@@ -135,7 +135,7 @@ def test_forked_child_leaves_the_store_intact_and_cannot_open_one(tmp_path):
 async def test_disk_store_applies_a_bounded_number_of_keys_per_loop_iteration(tmp_path):
     async with aegis.open(tmp_path, store="disk") as db:
         await db.put("first", "")
-        [replica] = db.node.engine.replicas.values()
+        [replica] = db.node.groups.replicas.values()
         batches = [db.batch() for _ in range(8)]
         for number in range(2000):
             batches[number % 8].put(str(number), "")

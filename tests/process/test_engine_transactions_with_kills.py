@@ -11,7 +11,7 @@ import pytest
 from aegis_replication import connect
 from aegis_replication.shard.catalog import Sharding
 from tests.support import transferring_client
-from tests.support.sql_engines import Execute, sharded
+from tests.support.sql_engines import MORE_TABLES, Execute, sharded
 from tests.support.transferring_client import TENANTS
 from tests.support.waiting import HUNG_SECONDS
 
@@ -41,7 +41,7 @@ async def doomed_client(url: str, acknowledged: list[str]):
 
 
 async def test_each_transfer_is_applied_once_in_both_shards_or_in_neither(cluster_of):
-    options = "--state-machine", f"{sharded.__file__}:TenantsEngine"
+    options = "--state-machine", MORE_TABLES
     cluster, acknowledged = cluster_of(options=options, sharding=Sharding(shard_count=4)), []
 
     async def everywhere(sql: str) -> list:
@@ -55,7 +55,7 @@ async def test_each_transfer_is_applied_once_in_both_shards_or_in_neither(cluste
         await everywhere("create table accounts (tenant primary key, balance check (balance >= 0))")
         await everywhere("create table ledger (name, change)")
         for tenant in TENANTS:
-            await db.call(sharded.deposit(tenant, 100), key=tenant)
+            await db.call(sharded.deposit(tenant, 100))
 
         for victims in ["n1"], ["n1", "n2", "n3"]:
             async with doomed_client(cluster.url, acknowledged):

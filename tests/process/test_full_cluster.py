@@ -1,4 +1,4 @@
-"""The runbook "Empty a full cluster" of docs/how-to/operations.md, on small volumes and under a memory limit.
+"""The runbook "Empty a full cluster" of docs/how-to/overload.md, on small volumes and under a memory limit.
 
 The environment variable AEGIS_TEST_FULL_ROUNDS sets how often each cluster is filled.
 """
@@ -73,7 +73,7 @@ def fill(database: sync.Client, numbers: Iterator[int], stored: list[int]) -> st
             write(database, batch, REFUSED_SECONDS)
         except DiskFull as error:
             return str(error)
-        except (DeadlineExceeded, OutcomeUnknown, Overloaded, Unavailable):  # a busy machine
+        except DeadlineExceeded, OutcomeUnknown, Overloaded, Unavailable:  # a busy machine
             continue
         stored.append(batch)
         batch = next(numbers)

@@ -8,7 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.storage_engine import StorageEngine, handles
-from tests.support.sql_engines import Execute, Select, SqlEngine, example
+from tests.support.sql_engines import Execute, MoreTables, Select, SqlEngine, example
 
 pytestmark = pytest.mark.long
 
@@ -51,7 +51,7 @@ async def fill(db, targets, insert):
     ("engine", "shards"),
     [
         (PlainSql, None),
-        (SqlEngine, 3),
+        (MoreTables, 3),
         pytest.param(PlainSql, 3, marks=pytest.mark.variant),
         pytest.param(SqlEngine, None, marks=pytest.mark.variant),
     ],

@@ -128,7 +128,7 @@ async def replaced(operator, old: str, new) -> None:
     while True:
         try:
             await operator.replace_node(old, new.node, new.peer_address, timeout=HUNG_SECONDS)
-        except (OutcomeUnknown, WouldLoseQuorum, LearnerLags):  # the leader was killed, or others are away just now
+        except OutcomeUnknown, WouldLoseQuorum, LearnerLags:  # the leader was killed, or others are away just now
             assert time.monotonic() < deadline, f"hung: {new.node} in the place of {old}"
             await asyncio.sleep(0.2)
         else:

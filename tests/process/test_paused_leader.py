@@ -66,7 +66,7 @@ class Readers:
             least = self._least(time.monotonic() - (max_staleness or 0.0))
             try:
                 item = await client.get("number", replica=replica, max_staleness=max_staleness, timeout=2.0)
-            except (DeadlineExceeded, Unavailable):
+            except DeadlineExceeded, Unavailable:
                 continue
             found = 0 if item is None else int(item.value)
             self.reads += 1

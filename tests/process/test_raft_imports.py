@@ -13,10 +13,9 @@ assert "RaftNode" in dir(raft)
 
 import aegis_replication as aegis
 from aegis_replication.raft import *
-from aegis_replication.raft import NotLeader
 
-assert (RaftNode, NotLeader) == (aegis.RaftNode, aegis.NotLeader)
-assert not hasattr(raft, "Missing")
+assert RaftNode is aegis.RaftNode
+assert not hasattr(raft, "embed")
 """
 
 

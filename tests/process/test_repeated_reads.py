@@ -138,6 +138,18 @@ def test_write_between_a_reply_and_its_keeping_is_seen(db, monkeypatch, method):
     assert db.get("b").value == b"new"
 
 
+def test_read_of_a_key_that_can_expire_is_never_repeated(db):
+    """A paused node counts no expiry."""
+    with db.lease(ttl=3600) as lease:
+        db.put("timed", "", ttl=3600)
+        db.put("leased", "", lease=lease)
+        db.put("a", "new")
+
+        for key in ("timed", "leased", "a"):
+            reads = [partial(db.get, key), partial(db.get_many, ["a", key])]
+            assert [is_repeated(db, read) for read in reads] == [key == "a"] * 2, key
+
+
 def test_repeated_read_sees_an_expiry(db):
     db.put("a", "brief", ttl=0.2)
 

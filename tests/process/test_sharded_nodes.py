@@ -101,7 +101,7 @@ async def test_decommissioning_moves_shards_to_the_remaining_node(
         await until(lambda: cluster.leader == new and not any(cluster.nodes[new].readiness().values()))
 
         assert "is decommissioned" in old.readiness()["member"]
-        assert {*old.engine.replicas, *old.notifications.leader_changes} == {0}
+        assert {*old.groups.replicas, *old.notifications.leader_changes} == {0}
         assert not {2, 3} & {*old.storage.snapshots.groups()}
 
     assert not [event async for event in usual if getattr(event, "group", 0) or isinstance(event, SnapshotMade)]

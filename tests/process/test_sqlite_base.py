@@ -34,7 +34,7 @@ os._exit(0)
 @pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 async def test_each_command_is_applied_once_through_kills(cluster_of):
-    options = "--state-machine", f"{sqlite_notes.__name__}:Notes"
+    options = "--state-machine", f"{sqlite_notes.__name__}:ShardedNotes"
     cluster = cluster_of(options=options, sharding=Sharding(shard_count=4))
     numbers, written, progress, stop = count(), [], asyncio.Event(), asyncio.Event()
 
@@ -84,7 +84,8 @@ def test_flush_returns_after_the_commits_in_the_wal_are_flushed(tmp_path):
 @pytest.mark.parametrize("shards", [None, 16])
 async def test_a_full_node_refuses_rows_until_some_are_deleted(shards, volume):
     names = []
-    async with aegis.open(volume / "data", state_machine=Notes, shards=shards, timeout=HUNG_SECONDS) as db:
+    engine = sqlite_notes.ShardedNotes if shards else Notes
+    async with aegis.open(volume / "data", state_machine=engine, shards=shards, timeout=HUNG_SECONDS) as db:
         with pytest.raises(aegis.DiskFull):  # noqa: PT012
             for name in map(str, range(2000)):
                 await db.call(Write(name, 100_000), timeout=3)

@@ -301,7 +301,7 @@ def comes_back(value: Any, there_and_back: Callable[[Any], Any]) -> bool:
     """Return whether the underlying library round-trips the value. This is the oracle."""
     try:
         return same_types(there_and_back(value), value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return False
 
 
@@ -344,7 +344,7 @@ def a_changed_byte_is_a_typed_error_or_another_clock(clock: Any, at: int, bit: i
     damaged[at % len(damaged)] ^= 1 << bit
     try:
         read = type(clock).from_bytes(bytes(damaged))
-    except (UndecodableBytes, IncompatibleVersion):
+    except UndecodableBytes, IncompatibleVersion:
         return
     _, refusal = written(read.to_json)
     if refusal is None:

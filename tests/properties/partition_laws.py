@@ -189,6 +189,6 @@ def damage_is_a_typed_error(strategy: Strategy, cuts: Sequence[Any], at: int, bi
         for wrong in (bytes(damaged), encoded[: at % len(encoded)]):
             try:
                 read(wrong)
-            except (CorruptPartitioning, IncompatibleVersion):
+            except CorruptPartitioning, IncompatibleVersion:
                 refused += 1
         assert refused == 2, f"bit {bit} of byte {at % len(damaged)} of {len(damaged)} was not noticed"

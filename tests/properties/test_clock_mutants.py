@@ -46,7 +46,7 @@ def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
     def fails(example: tuple[Any, ...]) -> bool:
         try:
             law(*example)
-        except (AssertionError, AegisError):
+        except AssertionError, AegisError:
             return True
         return False
 

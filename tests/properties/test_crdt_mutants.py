@@ -192,21 +192,21 @@ def let_removes_win(patch: Patch) -> None:
 
 
 def level_without_removals(patch: Patch) -> None:
-    def since(self: Delta, context: Any) -> Delta:
+    def since(self: Delta, context: Any, live: Any) -> Delta:
         store = kernel.since(self.kind, self.store, context)
         return Delta(self.kind, store, self.context.minus(context), settings=self.settings, stable=self.stable)
 
-    patch.setattr(Delta, "delta", since)
+    patch.setattr(Delta, "_lacked_by", since)
 
 
 def level_with_everything(patch: Patch) -> None:
     """Send the whole context with a partial store, so that the peer treats its other entries as removed."""
 
-    def since(self: Delta, context: Any) -> Delta:
+    def since(self: Delta, context: Any, live: Any) -> Delta:
         store = kernel.since(self.kind, self.store, context)
         return Delta(self.kind, store, self.context, settings=self.settings, stable=self.stable)
 
-    patch.setattr(Delta, "delta", since)
+    patch.setattr(Delta, "_lacked_by", since)
 
 
 def write_in_order_of_arrival(patch: Patch) -> None:

@@ -79,7 +79,7 @@ class Run:
             outcome = "applied" if await error.settle(timeout=PATIENCE_SECONDS) else "failed"
         except aegis.UniqueViolation:
             outcome = "violation"
-        except (aegis.Retryable, aegis.DeadlineExceeded):
+        except aegis.Retryable, aegis.DeadlineExceeded:
             outcome = "failed"
         self.seen[outcome] += 1
         for key, user in changes.items() if outcome == "applied" else ():
@@ -149,7 +149,7 @@ def check_raw_keys(stored: dict[bytes, bytes]) -> dict[str, User]:
     emails = [user.email for user in records.values()]
     assert len(emails) == len({*emails}), f"duplicate addresses: {records}"
     for index, field in [(b"unique email:str", "email"), (b"city:str,age:int", "city")]:
-        prefix = b"__aegis__/index/users/\0" + index + b"\0e"  # as docs/data-files.md describes it
+        prefix = b"__aegis__/index/users/\0" + index + b"\0e"  # as docs/internals/data-files.md describes it
         entries = [(value[1:].decode(), key[len(prefix) :]) for key, value in stored.items() if key.startswith(prefix)]
         assert sorted(owner for owner, _ in entries) == sorted(records), f"{index}: {entries} for {records}"
         for owner, values in entries:

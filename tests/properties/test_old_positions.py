@@ -81,7 +81,7 @@ def test_delete_in_an_object_removes_no_other_element(seed, is_nested):
                     read = random.choice(own)
                     try:
                         await items.delete(position := random.randrange(len(read.value)), context=read.context)
-                    except (ContextTooOld, NodeBehind, aegis.InvalidCommand):  # the last two: a known fault
+                    except ContextTooOld, NodeBehind, aegis.InvalidCommand:  # the last two: a known fault
                         assert await items.value() == before
                     else:
                         assert_only_deleted(read.value[position], before, await items.value())

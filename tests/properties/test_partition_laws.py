@@ -105,7 +105,7 @@ def test_prefix_scan_covers_partitions_of_all_matching_keys(name: str, case: st.
 def test_list_strategy_round_trips_with_any_values(lists: dict[str, list[Any]], default: bool) -> None:
     try:
         strategy = ListStrategy("id", lists, default="the rest" if default else None)
-    except (NoPartition, InvalidBoundary):
+    except NoPartition, InvalidBoundary:
         return  # no lists, or a value in two
     laws.partitionings_read_back(strategy, [value for values in lists.values() for value in values], [])
 

@@ -42,7 +42,7 @@ def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
     def fails(example: tuple[Any, ...]) -> bool:
         try:
             law(*example)
-        except (AssertionError, CorruptKey, ValueError):
+        except AssertionError, CorruptKey, ValueError:
             return True
         return False
 

@@ -53,7 +53,7 @@ def breaks(law: Callable[..., None], arguments: st.SearchStrategy[tuple[Any, ...
     def fails(example: tuple[Any, ...]) -> bool:
         try:
             law(*example)
-        except (AssertionError, KeyError, IndexError, ValueError):
+        except AssertionError, KeyError, IndexError, ValueError:
             return True
         return False
 

@@ -59,7 +59,7 @@ def test_law_detects_edit_that_ignores_read_context(monkeypatch: pytest.MonkeyPa
     for seed in range(100):
         try:
             law_edit_as_read("Text", drawn_steps(seed), drawn_steps(seed + 1_000), seed % 10, seed % 2 == 0)
-        except (AssertionError, InvalidArgument):
+        except AssertionError, InvalidArgument:
             caught += 1
 
     assert caught >= 10

@@ -8,7 +8,7 @@ from aegis_replication.simulation._engine_splits.history import History, Rows
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [3, 4], ids=["transactional-hash", "plain-range"])
+@pytest.mark.parametrize("seed", [3, 4, 11], ids=["transactional-hash", "plain-range", "online"])
 def test_run_splits_shards_and_reroutes_calls(seed: int) -> None:
     report = run(seed, scenario="engine-splits")
 

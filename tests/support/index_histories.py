@@ -266,7 +266,7 @@ class History:
                         await self._lookup(users)()
                 if self.random.random() < 0.2:
                     raise _Abandoned
-        except (_Abandoned, aegis.Conflict):  # the background removal of a stale entry can cause a conflict
+        except _Abandoned, aegis.Conflict:  # the background removal of a stale entry can cause a conflict
             self.table.sql.execute("ROLLBACK")
         else:
             self.table.sql.execute("COMMIT")

@@ -7,7 +7,7 @@ import msgspec
 import aegis_replication as aegis
 from aegis_replication._classes.api import call, decode_method_result
 from aegis_replication._classes.instance_classes import with_classes
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._keys.instances.classes import Unreadable
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
 from aegis_replication._keys.instances.messages import (

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from aegis_replication._base.determinism import THREAD
+
 
 class Interrupter:
     """Raises `error` once, at the line with the number `target` among those that run within `call`."""
@@ -18,7 +20,7 @@ class Interrupter:
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Return `function(*arguments)`, and count its lines."""
-        outer, was_collecting = sys.gettrace(), gc.isenabled()
+        outer, was_collecting, was_replicated = sys.gettrace(), gc.isenabled(), THREAD.is_replicated
         gc.disable()  # Python would swallow an exception in one of the collector's callbacks
         if not self.where:
             sys.settrace(self._trace)
@@ -26,6 +28,7 @@ class Interrupter:
             return function(*arguments)
         finally:
             sys.settrace(outer)
+            THREAD.is_replicated = was_replicated  # unlike a signal, a trace can interrupt the line that resets it
             if was_collecting:
                 gc.enable()
 

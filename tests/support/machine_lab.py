@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.replica.checkpoints import install_store
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import transaction_id
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry

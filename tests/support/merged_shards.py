@@ -1,7 +1,7 @@
 """The steps of splits and merges on the machines of shards, without a cluster."""
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.merge_machine import Stage, TakeOver, to_blocks
+from aegis_replication._core.keys.shards.factory import shard_machine
+from aegis_replication._core.keys.shards.merge_machine import Stage, TakeOver, to_blocks
 from aegis_replication._core.sharding.shard_machine import Release
 from aegis_replication.log import FORMAT_HIGHEST, Kind, make_entry
 from aegis_replication.state_machine.commands import encode_command, join_commands

@@ -23,6 +23,7 @@ class Empty(Scripted, SQLAlchemyEngine):
 
 class Tags(Empty):
     schema = "create table tags (name text primary key)"
+    with_shards = {"shard_by": {"tags": "name"}}  # noqa: RUF012
 
 
 def in_session(function):

@@ -39,7 +39,7 @@ async def settings_in_force(member: EmbeddedNode) -> dict[str, Any]:
 
 
 def _key_replicas(member: EmbeddedNode) -> list[Any]:
-    return [each for each in member.node.engine.replicas.values() if key_value_of(each.machine) is not None]
+    return [each for each in member.node.groups.replicas.values() if key_value_of(each.machine) is not None]
 
 
 def _common(values: list[Any]) -> Any:
@@ -53,12 +53,12 @@ def _node(member: EmbeddedNode) -> dict[str, Any]:
     return {
         "cluster.node_id": node.storage.identity.node,
         "cluster.name": node.storage.identity.cluster,
-        "cluster.peers": list(node.engine.home.raft.config.peers),
+        "cluster.peers": list(node.groups.home.raft.config.peers),
         "cluster.join": node.storage.identity.joins,
         "node.data": Path(storage.path).name if storage else "memory",
         "node.machines": [cls.__name__ for cls in classes_of(replicas[0].machine)],
         "node.state_machine": "own" if node.disk_stats().store == "own" else "",
-        "node.learner": node.id in node.engine.home.raft.configuration.learners,
+        "node.learner": node.id in node.groups.home.raft.configuration.learners,
         "node.join_token_file": bool(assembly.read_join_token(member.config)),
         "node.rescue_token_file": bool(node.guard._rescue_rights_by_digest),
         "node.insecure": member.config.node.insecure,  # only the checks before the start use it
@@ -75,8 +75,8 @@ def _ports(member: EmbeddedNode) -> dict[str, Any]:
     return {
         "node.listen": clients.address if clients else "",
         "node.peer_listen": peers.address if peers else "",
-        "node.advertise": clients and node.engine.peer_info.client_address,
-        "node.peer_advertise": peers and node.engine.peer_info.peer_address,
+        "node.advertise": clients and node.groups.peer_info.client_address,
+        "node.peer_advertise": peers and node.groups.peer_info.peer_address,
         "node.http": member.http_port.address if member.http_port else "",
         "transport.kind": clients and clients.kind,
         "limits.memory_bytes": node.room.memory.limit_bytes,
@@ -99,17 +99,17 @@ def _tls(member: EmbeddedNode) -> dict[str, Any]:
 
 
 def _raft(member: EmbeddedNode) -> dict[str, Any]:
-    engine, found = member.node.engine, {}
+    groups, found = member.node.groups, {}
     for name in (name for name, setting in SETTINGS.items() if setting.in_file):
-        replicas = [engine.home] if name in _DIFFERENT_IN_SHARDS else engine.replicas.values()
+        replicas = [groups.home] if name in _DIFFERENT_IN_SHARDS else groups.replicas.values()
         found[f"raft.{name.removesuffix('_ms')}"] = _common([getattr(each.raft.config, name) for each in replicas])
     return found
 
 
 def _sharding(member: EmbeddedNode) -> dict[str, Any]:
-    engine = member.node.engine
-    sharding = engine.catalog.sharding if engine.is_sharded else None
-    site = sharding and engine._options.site
+    groups = member.node.groups
+    sharding = groups.catalog.sharding if groups.is_sharded else None
+    site = sharding and groups._options.site
     return {
         "node.host": site and site.host,
         "node.zone": site and site.zone,
@@ -118,7 +118,7 @@ def _sharding(member: EmbeddedNode) -> dict[str, Any]:
         "sharding.shard_count": sharding and ("auto" if sharding.auto else sharding.shards_min),
         "sharding.auto_rebalance": sharding and sharding.auto_rebalance,
         "sharding.replace_after": sharding and sharding.replace_after_ms,
-        "sharding.split_bytes": sharding and engine.catalog.split_bytes,
+        "sharding.split_bytes": sharding and groups.catalog.split_bytes,
         "sharding.adaptive": sharding and sharding.is_adaptive,
         "sharding.busy_requests": sharding and sharding.busy_requests,
     }

@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 
 import aegis_replication as aegis
-from aegis_replication._core.sharding.engine_splitter import EngineSplitter
+from aegis_replication._core.engines.shards.splitter import EngineSplitter
 from tests.support.splitting import NAMES, Deposit, DurableLedger, Fill
 from tests.support.storage_engines import Controls
 from tests.support.tally_clusters import cluster_of, until

@@ -15,6 +15,16 @@ with patch.object(sys, "path", [*sys.path, str(Path(__file__).parents[2] / "exam
 Execute, Select, SqlEngine, Transaction = example.Execute, example.Select, example.SqlEngine, example.Transaction
 
 
+class MoreTables(sharded.TenantsEngine):
+    """The sharded example with the further tables that tests create."""
+
+    shard_by = {"accounts": "tenant", "lists": "tenant"}  # noqa: RUF012
+    local_tables = ("ledger", "blobs")
+
+
+MORE_TABLES = f"{__file__}:MoreTables"
+
+
 class Database(Driver):
     """An open replica. A text stands for a statement among commands, and for a failure among results."""
 

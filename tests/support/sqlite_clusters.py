@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from functools import wraps
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
@@ -46,6 +46,7 @@ def query(work):
 class Scripted(SQLiteEngine):
     kind = "scripted"
     schema = "create table t (v unique)"
+    with_shards: ClassVar[dict[str, Any]] = {"shard_by": {}, "local_tables": ["t"]}  # see `declared`
 
     @handles(Do)
     def do(self, command):
@@ -59,6 +60,13 @@ class Scripted(SQLiteEngine):
 def scripted(**members):
     """Return a subclass of Scripted with these members."""
     return type("Scripted", (Scripted,), members)
+
+
+def declared(engine):
+    """Return a subclass with the declaration in `with_shards`, if the engine has only that. It would imply shards."""
+    if not hasattr(engine, "with_shards") or engine.shard_by is not None:
+        return engine
+    return type(engine.__name__, (engine,), engine.with_shards)
 
 
 def in_virtual_time(test):
@@ -84,7 +92,8 @@ def compare_often(monkeypatch):
 
 @asynccontextmanager
 async def running(engine=Scripted, size=1, **options):
-    """Yield a cluster and its client."""
+    """Yield a cluster and its client. With shards, the engine is `declared`."""
+    engine = declared(engine) if options.get("shards") else engine
     async with aegis.LocalCluster(size, state_machine=engine, seed=1, **options) as cluster:
         yield cluster, cluster.client()
 

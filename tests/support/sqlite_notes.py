@@ -22,6 +22,7 @@ class Names(Query[list[str]], frozen=True, tag=3):
 class Notes(SQLiteEngine):
     kind = "notes"
     schema = "create table notes (name text, body blob); create index by_name on notes (name)"
+    with_shards = {"shard_by": {"notes": "name"}}  # noqa: RUF012
 
     @handles(Write)
     def write(self, command):
@@ -34,6 +35,10 @@ class Notes(SQLiteEngine):
     @handles(Names)
     def names(self, query):
         return [name for (name,) in self.db.execute("select name from notes order by rowid")]
+
+
+class ShardedNotes(Notes):
+    shard_by = {"notes": "name"}  # noqa: RUF012
 
 
 async def names_in(db):

@@ -6,8 +6,8 @@ import uuid
 from contextlib import asynccontextmanager, closing
 
 import aegis_replication as aegis
-from aegis_replication.storage_engine import Command, NotYet, Query, ShardKey, Splittable, handles
-from tests.support.sqlite_clusters import Scripted, running, statuses
+from aegis_replication.storage_engine import Command, NotYet, Query, ShardKey, handles
+from tests.support.sqlite_clusters import Scripted, declared, running, statuses
 
 APPLY_SECONDS = 0.3  # of virtual time, in which the followers learn of a commit and apply it
 NAMES = [*"abcdefghijkl"]
@@ -23,11 +23,12 @@ class Balance(Query[int], frozen=True, tag=4):
     at_least: int = 0
 
 
-class Accounts(Scripted, Splittable):
+class Accounts(Scripted):
     """Computes each balance in Python, so that a recording of an outdated state would lose a payment."""
 
     kind = "accounts"
     schema = "create table t (v unique); create table payments (name, balance check (balance >= 0), id)"
+    with_shards = {"shard_by": {"payments": "name"}, "local_tables": ["t"]}  # noqa: RUF012
     fee = 0
 
     @handles(Pay)
@@ -44,12 +45,6 @@ class Accounts(Scripted, Splittable):
             raise NotYet(f"only {balance}")
         return balance
 
-    def prune(self, after):
-        [(name,)] = self.db.execute("select min(name) from payments where name > ?", [after or ""])
-        if name and not self.replica.owns(name):
-            self.db.execute("delete from payments where name = ?", [name])
-        return name
-
 
 def accounts(**members):
     """Return a version of Accounts with these members."""
@@ -59,12 +54,13 @@ def accounts(**members):
 class Deployment:
     """A cluster, its client, and the version of the engine that each node runs."""
 
-    def __init__(self, engine):
-        self.first, self.versions, self._files = engine, {}, {}
+    def __init__(self, engine, has_shards=False):
+        self.first, self.versions, self._files, self._has_shards = engine, {}, {}, has_shards
 
     def make(self, replica):
         self._files[replica.shard, replica.node] = replica.directory / "engine-state" / "engine.db"
-        return self.versions.get(replica.node, self.first)()
+        engine = self.versions.get(replica.node, self.first)
+        return (declared(engine) if self._has_shards else engine)()
 
     async def deploy(self, engine, *nodes):
         for node in nodes or [*self.cluster.nodes]:
@@ -75,6 +71,9 @@ class Deployment:
     async def lead(self, node):
         if await self.cluster.wait_leader() != node:
             await self.db.transfer_leader(node)
+
+    def file_of(self, node, shard=None):
+        return self._files[shard, node]
 
     def halts(self):
         return [each.repair for each in statuses(self.cluster) if each.repair]
@@ -93,6 +92,6 @@ class Deployment:
 
 @asynccontextmanager
 async def deployment(engine=Accounts, size=3, **options):
-    it = Deployment(engine)
+    it = Deployment(engine, bool(options.get("shards")))
     async with running(aegis.PerReplica(it.make), size, **options) as (it.cluster, it.db):
         yield it

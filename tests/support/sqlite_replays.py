@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.storage_engines.declarations import checked_handlers
+from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, handles
 
@@ -66,7 +66,7 @@ class Replicas:
         writer_of(self.engines[2])._build += 1
         self._direct, self._recorded = (checked_handlers(each)[Run] for each in self.engines[:2])
 
-    def record_together(self, handlers):
+    def record_together(self, handlers, *, reads_rows=True):
         """Return the changes of one dry run of handlers, up to the first that raises, and the rows that it had then."""
         leader, made, rows = self.engines[1], [], None
         with leader.dry_run():
@@ -75,7 +75,7 @@ class Replicas:
                 if verb == "raises":
                     break
                 made.append(changes)
-                rows = rows_in(writer_of(leader).own)
+                rows = rows_in(writer_of(leader).own) if reads_rows else None
         return made, rows
 
     def record(self, handler):
@@ -226,7 +226,7 @@ def run_random_steps(db, draw, seen, depth=0):
             else:
                 cursor = db.execute(sql, draw.choice([tuple, list])(values()))
                 seen += draw.choice([cursor.fetchall, cursor.fetchone, list])(), cursor  # it stays open
-        except (sqlite3.Error, KeyError, OverflowError, UnicodeError):
+        except sqlite3.Error, KeyError, OverflowError, UnicodeError:
             seen.append("error")
             if draw.random() < 0.05:
                 raise

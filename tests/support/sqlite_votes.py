@@ -1,7 +1,7 @@
 """A small database on SQLiteEngine, and a variant whose shards can split."""
 
 from aegis_replication.sqlite import SQLiteEngine
-from aegis_replication.storage_engine import Command, NotYet, Query, ShardKey, Splittable, handles
+from aegis_replication.storage_engine import Command, NotYet, Query, ShardKey, handles
 
 
 class Vote(Command[int], frozen=True, tag=1):
@@ -21,6 +21,7 @@ class Ranking(Query[list[tuple[str, int]]], frozen=True, tag=3):
 class Votes(SQLiteEngine):
     kind = "votes"
     schema = "create table votes (name text primary key, count int check (count >= 0))"
+    with_shards = {"shard_by": {"votes": "name"}}  # noqa: RUF012
 
     @handles(Vote)
     def vote(self, command):
@@ -40,11 +41,5 @@ class Votes(SQLiteEngine):
         return self.db.execute("select name, count from votes order by count desc, name")
 
 
-class SplittableVotes(Votes, Splittable):
-    def sizes(self):
-        yield from self.db.execute("select name, 1000 from votes")
-
-    def prune(self, after):
-        names = self.db.execute("select name from votes where name > ? order by name limit 3", [after or ""]).fetchall()
-        self.db.executemany("delete from votes where name = ?", [row for row in names if not self.replica.owns(*row)])
-        return names[-1][0] if names else None
+class SplittableVotes(Votes):
+    shard_by = {"votes": "name"}  # noqa: RUF012

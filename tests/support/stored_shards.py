@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding import splits
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.offline import restoring
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage import flush

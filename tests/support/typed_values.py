@@ -13,14 +13,14 @@ from enum import Enum, Flag, IntEnum, StrEnum
 from functools import cached_property
 from random import Random
 from types import new_class
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar, Union
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeAliasType, TypeVar, Union
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
 import pydantic
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 T = TypeVar("T")
 

@@ -140,6 +140,7 @@ class LargeOrders(Orders):
 class StoredOrders(SQLiteEngine):
     kind = "orders"
     schema = "create table orders (number integer primary key, item text)"
+    shard_by = {"orders": "number"}  # noqa: RUF012
 
     def configure(self, db: sqlite3.Connection) -> None:
         db.row_factory = sqlite3.Row

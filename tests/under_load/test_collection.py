@@ -31,7 +31,7 @@ def test_tombstones_of_objects_are_purged_as_fast_as_objects_are_deleted():
     async def main():
         async with aegis.LocalCluster(2, seed=1) as cluster:
             db = cluster.client()
-            stores = [node.engine.open_objects().store for node in cluster.nodes.values()]
+            stores = [node.groups.open_objects().store for node in cluster.nodes.values()]
 
             async def write(number):
                 members = db.crdt(f"set {number}", ORSet)
@@ -48,7 +48,7 @@ def test_garbage_is_removed_from_an_object_that_keeps_changing():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
             text = cluster.client().crdt("text", Text)
-            objects = cluster.nodes["n1"].engine.open_objects().store.objects
+            objects = cluster.nodes["n1"].groups.open_objects().store.objects
 
             async def write(number):
                 await text.insert(0, "x")

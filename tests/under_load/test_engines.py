@@ -40,7 +40,7 @@ async def loaded(size, batch_accounts, *, writes_max, **sharding):
 
 
 def states_of(cluster):
-    return [replica.state for group, replica in cluster.nodes["n1"].engine.replicas.items() if group >= FIRST]
+    return [replica.state for group, replica in cluster.nodes["n1"].groups.replicas.items() if group >= FIRST]
 
 
 @pytest.mark.parametrize("strategy", ["hash", "range"])

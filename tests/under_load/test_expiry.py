@@ -4,7 +4,7 @@ import asyncio
 
 import aegis_replication as aegis
 from aegis_replication._client.coordination.lease_requests import grant
-from aegis_replication._core.services.keys.ticking import Ticker
+from aegis_replication._core.keys.ticking import Ticker
 from aegis_replication.state_machine.coordination import Tick
 from tests.support.busy_writer import ascending_keys, busy_writer
 from tests.support.virtual_time import run

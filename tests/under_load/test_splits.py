@@ -6,7 +6,7 @@ from collections import defaultdict
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._core.sharding.key_splitter import KeySplitter
+from aegis_replication._core.keys.shards.splitter import KeySplitter
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication.cluster import Cluster
 from aegis_replication.state_machine.commands import Put
@@ -32,7 +32,7 @@ def loader(db, rows, row_bytes, *, factor=1):
 
 
 def shards_of(cluster):
-    return [replica for group, replica in cluster.nodes["n1"].engine.replicas.items() if group]
+    return [replica for group, replica in cluster.nodes["n1"].groups.replicas.items() if group]
 
 
 async def largest_shard(store, strategy, *, limit, rows, row_bytes, factor=1, shards=3):

@@ -268,7 +268,7 @@ async def test_wait_leader_raises_unavailable_when_the_node_stops() -> None:
 
 
 async def test_too_many_proposals_at_once_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aegis_replication.raft.CALLS_MAX", 10)
+    monkeypatch.setattr("aegis_replication._raft_node.CALLS_MAX", 10)
     async with RaftNode(RaftConfig(1), None, cluster="limit") as node:
         await node.wait_leader()
 

@@ -1,5 +1,6 @@
 """Tests that ReplicatedLog refuses bad input with one clear error, and stays as it was."""
 
+from array import array
 from collections.abc import Callable
 
 import pytest
@@ -67,3 +68,9 @@ def test_take_unwritten_refuses_the_number_of_an_unfinished_write():
 
     with pytest.raises(InvalidArgument, match="a higher number than 1"):
         log.take_unwritten(1)
+
+
+def test_array_as_a_payload_gets_the_frame_of_its_bytes() -> None:
+    numbers = array("i", [1, 2])
+
+    assert make_entry(1, 1, 1, Kind.COMMANDS, numbers) == make_entry(1, 1, 1, Kind.COMMANDS, bytes(numbers))

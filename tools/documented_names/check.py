@@ -18,12 +18,13 @@ from shown import items_of
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-NOT_FOR_USERS = ("docs/internals/", "docs/architecture.md", "docs/data-files.md", "src/")
+# The previous release keeps the last two pages outside its internals.
+NOT_FOR_USERS = ("src/", "docs/internals/", "docs/architecture", "docs/data-files")
 
 
 def main() -> int:
     """Print each difference from `removed.txt`, and return the exit code."""
-    releases = (ROOT / "docs/data-files.md").read_text("utf-8")
+    releases = (ROOT / "docs/internals/data-files.md").read_text("utf-8")
     version, commit = re.findall(r"^\| ([\d.]+), commit `(\w+)`", releases, flags=re.MULTILINE)[0]
     command = ["git", "archive", commit, "README.md", "docs", "src"]
     archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout

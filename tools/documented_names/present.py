@@ -7,6 +7,7 @@ import inspect
 import json
 import re
 import sys
+from annotationlib import Format, get_annotations
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
@@ -67,7 +68,7 @@ def _members(cls: type) -> set[str]:
     """Return the attributes of a class, and those that its constructors use."""
     members = set(dir(cls))
     for base in cls.__mro__:
-        members.update(vars(base).get("__annotations__", ()))
+        members.update(get_annotations(base, format=Format.FORWARDREF))
         if base.__module__.startswith(PACKAGE) and inspect.isfunction(constructor := vars(base).get("__init__")):
             with suppress(OSError):  # a generated constructor has no source
                 members.update(re.findall(r"\bself\.(\w+)", inspect.getsource(constructor)))
@@ -78,7 +79,7 @@ def _parameters(target: Any) -> set[str]:
     names = set[str]()
     for each in (target, target.__init__) if inspect.isclass(target) else (target,):
         with suppress(TypeError, ValueError):  # it isn't callable, or has no signature
-            names.update(inspect.signature(each).parameters)
+            names.update(inspect.signature(each, annotation_format=Format.FORWARDREF).parameters)
     return names
 
 

@@ -74,7 +74,7 @@ def page(source: Path, linked: list[Path]) -> str:
     if source == DOCS / "index.md":
         return with_navigation(re.sub(r"- \[Python API of the libraries.*\n", "", text))
     if source.is_relative_to(DOCS):
-        return text + nested_pages(source)
+        return text
     return f"---\norphan: true\nnosearch: true\n---\n{text}"
 
 
@@ -86,13 +86,6 @@ def with_navigation(index: str) -> str:
         )
         index += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}```\n"
     return index
-
-
-def nested_pages(guide: Path) -> str:
-    """Return the part of the sidebar below a guide: the page at the end of its line in the index, if there is one."""
-    line = rf"^- \[.+?\]\({re.escape(guide.relative_to(DOCS).as_posix())}\).*\]\((.+)\.md\)$"
-    paths = re.findall(line, (DOCS / "index.md").read_text(encoding="utf-8"), re.MULTILINE)
-    return "".join(f"\n```{{toctree}}\n:hidden:\n\n/{path}\n```\n" for path in paths)
 
 
 def _api_target(anchor: str, source: Path) -> str:

@@ -6,11 +6,8 @@ from enum import Enum
 from numbers import Complex, Number
 from operator import index
 from reprlib import repr as shortened
-from typing import TypeVar
 
 from aegis_replication.errors import AegisError, InvalidArgument
-
-Value = TypeVar("Value")
 
 
 def as_whole_number(value: object) -> int | None:
@@ -35,7 +32,7 @@ def as_real_number(value: object) -> float | None:
         return None
     try:
         return float(value)  # type: ignore[arg-type]  # a TypeError tells that it isn't one
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
 
 
@@ -53,7 +50,7 @@ def as_builtin_value(value: object) -> object:
     return bytes(value) if isinstance(value, bytes) else value
 
 
-def several(what: str, values: Iterable[Value], error: type[AegisError] = InvalidArgument) -> Iterable[Value]:
+def several[Value](what: str, values: Iterable[Value], error: type[AegisError] = InvalidArgument) -> Iterable[Value]:
     """Return `values` if they can be iterated over; else raise `error`, also for text, which is one value."""
     if type(values) is list:
         return values

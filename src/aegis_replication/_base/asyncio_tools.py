@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 
-def ignore_error(future: "asyncio.Future[Any]") -> None:
+def ignore_error(future: asyncio.Future[Any]) -> None:
     """Keep asyncio from warning about the error of a future that nobody may await."""
     if future.done() and not future.cancelled():
         future.exception()
@@ -31,7 +31,7 @@ class AtLoopEnd:
         with suppress(StopIteration):
             self._generator.aclose().send(None)
 
-    async def _wait(self) -> AsyncGenerator[None, None]:
+    async def _wait(self) -> AsyncGenerator[None]:
         """Stay suspended until closed, then run the callback."""
         try:
             yield

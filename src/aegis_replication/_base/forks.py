@@ -16,13 +16,11 @@ import threading
 from _thread import RLock
 from collections.abc import Callable
 from os import getpid
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 from aegis_replication._base.system.forking import call_in_forked_child
 from aegis_replication.errors import InvalidArgument
-
-T = TypeVar("T")
 
 _Identity: TypeAlias = tuple[int, int]  # the device and inode of an open file or socket
 
@@ -30,7 +28,7 @@ _Identity: TypeAlias = tuple[int, int]  # the device and inode of an open file o
 class _Registry:
     """What one process has registered."""
 
-    def __init__(self, parent: "_Registry | None" = None) -> None:
+    def __init__(self, parent: _Registry | None = None) -> None:
         self.pid = getpid()
         self.parent = parent  # until all of its registrations have been executed
         self.files: dict[int, _Identity | None] = {}
@@ -62,7 +60,7 @@ def process_lock(name: str) -> threading.Lock:
     return _registry.locks.get(name) or _registry.locks.setdefault(name, threading.Lock())
 
 
-def call_after_fork(owner: T, action: Callable[[T], None]) -> None:
+def call_after_fork[T](owner: T, action: Callable[[T], None]) -> None:
     """Call `action(owner)` in each child of this process, as long as `owner` lives.
 
     An action that is interrupted, as by a signal handler's exception, is repeated.

@@ -1,7 +1,8 @@
 """Running an event loop under gevent, where a thread is a greenlet that shares its OS thread with the application.
 
 asyncio keeps the running loop per OS thread. Left visible, it would make Django refuse synchronous queries, and
-`asyncio.run` refuse to start. This module never imports gevent; it only looks at what the application has loaded.
+`asyncio.run` refuse to start. And the result of a thread's work would not wake the loop, because it would seem to come
+from the loop itself. This module never imports gevent; it only looks at what the application has loaded.
 """
 
 import asyncio

@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from aegis_replication.errors import NodeFailed
 
-T = TypeVar("T")
 
-
-async def run_shielded(work: Coroutine[Any, Any, T]) -> T:
+async def run_shielded[T](work: Coroutine[Any, Any, T]) -> T:
     """Run `work` to its end and return its result. If the caller is cancelled meanwhile, raise that afterwards.
 
     With `asyncio.shield`, a cancelled caller would continue while `work` still holds a directory or a port.

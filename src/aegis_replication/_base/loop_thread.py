@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import notice_fork, process_lock, used_after_fork_error
@@ -22,8 +22,6 @@ from aegis_replication._base.interruptions import handles_signals
 from aegis_replication._base.short_paths import running_loop
 from aegis_replication._base.system.waiting import LOCK_WAIT_SECONDS, call_on_bytes
 from aegis_replication.errors import AegisError, OutcomeUnknown, Unavailable, Unusable
-
-T = TypeVar("T")
 
 ITEMS_PER_FETCH: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
 RELAY_SECONDS: Final = 0.02  # the longest that a stalled or interrupted thread can delay the calls of other threads
@@ -52,7 +50,6 @@ class LoopThread:
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs: not after `stop`, in a forked child, or while the interpreter shuts down."""
-        # Not `Thread.is_alive`: before Python 3.13, an exception that interrupts it marks the thread as ended.
         return self._running_pid == os.getpid() and not sys.is_finalizing()
 
     def start(self) -> None:
@@ -68,7 +65,7 @@ class LoopThread:
         except RuntimeError as error:
             raise Unavailable(
                 f"can't start the thread {self._name} ({error}): raise the limit of threads (ulimit -u; systemd: "
-                "TasksMax). On Python 3.12.0 to 3.12.2, open or connect before the main thread returns"
+                "TasksMax)"
             ) from error
         self._ready.wait()
         if (error_of_loop := self._start_error) is not None:
@@ -106,7 +103,7 @@ class LoopThread:
         self._ready.set()
         await self._stop.wait()
 
-    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Run `work` on the loop, and block the calling thread until it is done.
 
         If the thread is interrupted, as by Ctrl-C, `cancels` decides whether the work is cancelled or continues.
@@ -138,7 +135,7 @@ class LoopThread:
                 error.settler = lambda timeout: self.call(settler(timeout))
             raise
 
-    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+    def call_short[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the calling thread until it awaits `move_to_loop`, and the rest of it as `call` does."""
         if running_loop() is None and self._has_system_clock and self.is_alive:
             try:
@@ -193,7 +190,7 @@ class LoopThread:
         relay.wake_all()
         self._start_jobs()
 
-    def _on_interrupted(self, job: "_Job[Any]", cancels: bool) -> None:
+    def _on_interrupted(self, job: _Job[Any], cancels: bool) -> None:
         """Cancel a job, or let it finish. Its thread may have been interrupted before it queued it or woke the loop."""
         if job.task is None and job not in self._jobs:
             self._jobs.append(job)
@@ -216,7 +213,7 @@ class LoopThread:
         else:
             self.call(work, cancels=False)
 
-    def call_function(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    def call_function[T](self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a plain function on the loop, and return its result."""
 
         async def there() -> T:
@@ -224,7 +221,7 @@ class LoopThread:
 
         return self.call(there())
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T]) -> Iterator[T]:
         """Yield the items of an asynchronous generator, many per crossing, but none beyond the end of a page.
 
         If the iterator is dropped early, the event loop closes the generator, so no finalizer waits for the loop.
@@ -237,7 +234,7 @@ class LoopThread:
             if end is not None:
                 raise end
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop, and await its result on the caller's loop."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
 
@@ -248,7 +245,7 @@ class LoopThread:
             self._thread.join()
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """A coroutine for which a thread waits. A plain lock costs much less than a `concurrent.futures.Future`."""
 
     __slots__ = ("done_lock", "context", "task", "work")
@@ -321,7 +318,7 @@ class _WakeChain:
                 raise
 
 
-def page_items(items: Sequence[T]) -> Iterator[T]:
+def page_items[T](items: Sequence[T]) -> Iterator[T]:
     """Yield the items of a page, and mark the last one, after which `iterate` waits until its caller needs more."""
     yield from items[:-1]
     if items:
@@ -329,7 +326,7 @@ def page_items(items: Sequence[T]) -> Iterator[T]:
         yield items[-1]
 
 
-async def _fetch_item_batch(items: AsyncIterator[T]) -> tuple[list[T], Exception | None]:
+async def _fetch_item_batch[T](items: AsyncIterator[T]) -> tuple[list[T], Exception | None]:
     """Return the next items of the current page, and the exception that has ended `items` after them, if any."""
     taken: list[T] = []
     _is_page_over.set(False)
@@ -364,11 +361,11 @@ class BackgroundThreadProxy(LoopThread):
         super().__init__("aegis-sync")
         background_thread()  # start it now: the first call may come from an atexit handler, which can start no thread
 
-    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Run `work` on this process's thread, and block until it is done."""
         return background_thread().call(work, cancels)
 
-    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+    def call_short[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Begin `work` on the calling thread, and run the rest of it on this process's thread."""
         return background_thread().call_short(work)
 

@@ -17,7 +17,7 @@ __all__ = ["loop_time", "move_to_loop", "running_loop"]
 
 
 @types.coroutine
-def move_to_loop() -> Generator[None, None, None]:
+def move_to_loop() -> Generator[None]:
     """Continue the calling coroutine as a task of the event loop, unless it is one already."""
     if running_loop() is None:
         yield

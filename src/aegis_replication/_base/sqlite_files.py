@@ -7,6 +7,8 @@ from typing import Any, Final, TypeAlias
 
 ENGINE_FILE: Final = "engine.db"
 APPLICATION_ID: Final = 0x41454731  # "AEG1": the node's tables have their first layout
+DECLARATION_TABLE: Final = "aegis_shard_by"  # a database has it once it follows an engine's `shard_by`
+PRUNED_NAME: Final = "pruned"  # in machines/: the rows that were pruned by a `shard_by` that nothing had checked
 
 SCHEMA_ORDER: Final = "select type, name from sqlite_schema order by rowid"
 """The objects of a database, in the order of its dump."""

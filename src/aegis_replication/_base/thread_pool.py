@@ -16,17 +16,14 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeAlias, TypeVar
-
-T = TypeVar("T")
-P = ParamSpec("P")
+from typing import Any, TypeAlias
 
 _Jobs: TypeAlias = "queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]"  # None ends the threads
 
 _process_by_future: dict[Future[Any], int] = {}  # the unfinished work of all pools
 
 
-def run_in_thread(work: Callable[..., T], *arguments: Any, pool: "ThreadPool | None" = None) -> "asyncio.Future[T]":
+def run_in_thread[T](work: Callable[..., T], *arguments: Any, pool: ThreadPool | None = None) -> asyncio.Future[T]:
     """Call `work` in a thread of `pool`, or in a thread of its own, and return the future of its result."""
     # Through the event loop, so that a simulated loop can substitute its own threads.
     return asyncio.get_running_loop().run_in_executor(pool or ThreadPool(1, "aegis-work"), work, *arguments)
@@ -53,7 +50,7 @@ class ThreadPool(Executor):
         self._unfinished: set[Future[Any]] = set()
         self._jobs: _Jobs = queue.SimpleQueue()
 
-    def submit(self, work: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, work: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
         """Schedule a call of `work`, and return the future of its result."""
         if self._process != os.getpid():  # a forked child has none of the threads
             self._reset()
@@ -77,7 +74,7 @@ class ThreadPool(Executor):
             # A daemon, since an idle thread must not keep the program alive. `_finish_at_exit` waits for busy ones.
             name = f"{self._name}_{len(self._threads)}"
             thread = threading.Thread(target=_serve, args=(self._jobs,), name=name, daemon=True)
-            with suppress(RuntimeError):  # the system's limit is reached, or Python 3.12.0 to 3.12.2 is exiting
+            with suppress(RuntimeError):  # the system's limit is reached
                 thread.start()
                 if not self._threads:
                     weakref.finalize(self, self._jobs.put, None).atexit = False
@@ -102,7 +99,7 @@ def _serve(jobs: _Jobs) -> None:
     jobs.put(None)
 
 
-def _run(future: Future[T], call: Callable[[], T]) -> None:
+def _run[T](future: Future[T], call: Callable[[], T]) -> None:
     """Complete `future` with the outcome of `call`, unless it has been cancelled."""
     if future.set_running_or_notify_cancel():
         try:

@@ -74,6 +74,16 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
     return _complete(sent, value, names) if names is None or names else sent
 
 
+def default_to_log(field: Any, record: Any, has_post_init: bool) -> Any:
+    """Return the value of a field that was omitted from a decoded `record`.
+
+    A `__post_init__` of its command may have changed a factory's result, and will run again. The factory then makes
+    another.
+    """
+    has_factory = field.default_factory not in (msgspec.NODEFAULT, dataclasses.MISSING)
+    return field.default_factory() if has_factory and has_post_init else getattr(record, field.name)
+
+
 @lru_cache(maxsize=1024)
 def _has_post_init(kind: type) -> bool:
     """Return whether a class within `kind` has a `__post_init__`, which may convert a field to any other class."""
@@ -110,7 +120,7 @@ def _complete(sent: msgspec.Raw, value: Any, names: frozenset[str] | None) -> An
             if key in items and (names is None or field.name in names):
                 items[key] = _complete(items[key], getattr(value, field.name), names)
             elif key not in items and is_needed:
-                items[key] = getattr(value, field.name)
+                items[key] = default_to_log(field, value, has_post_init=names is None)
     elif isinstance(value, list | tuple) and len(value) == len(items):
         items = {key: _complete(items[key], each, names) for key, each in zip(items, value, strict=True)}
     return items if is_map else [items[key] for key in sorted(items)]

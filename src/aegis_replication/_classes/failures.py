@@ -88,7 +88,7 @@ def _repeat(journal: Journal, run: Callable[[], object], *, has_full_stack: bool
     """Run a command, and roll it back whatever its outcome."""
     try:
         run()
-    except (KeyboardInterrupt, MemoryError):
+    except KeyboardInterrupt, MemoryError:
         raise
     except BaseException as error:
         trial = roll_back(journal, error)

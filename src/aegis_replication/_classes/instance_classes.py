@@ -1,7 +1,6 @@
 """The installation of a node's classes in a key-value machine."""
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.class_lists import CLASSES_MAX as CLASSES_MAX
@@ -12,10 +11,8 @@ from aegis_replication._classes.runner import ClassRunner
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication.state_machine.base import Machine
 
-M = TypeVar("M", bound=Machine)
 
-
-def with_classes(machine: M, classes: Iterable[type[StateMachine]]) -> M:
+def with_classes[M: Machine](machine: M, classes: Iterable[type[StateMachine]]) -> M:
     """Make a new key-value machine run exactly these classes, and return it. Other machines are left unchanged.
 
     Raises InvalidArgument if a class can't be replicated.

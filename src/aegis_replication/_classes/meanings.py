@@ -28,6 +28,7 @@ class AttributeMeanings:
     def __init__(self, hint: Any, path: str) -> None:
         self._info, self._path, self._is_dict = inspect.type_info(hint), path, is_dict_only_as_container(hint)
         self.possible = self._of(None)
+        self.readings = dict(_defaults(self._info, path)) | self.possible
 
     def unrecorded(self, recorded: Meanings, value: Value, change: Change) -> Meanings:
         """Return the meanings on which `change`, which has led to `value`, relies, and which `recorded` lacks."""
@@ -58,6 +59,7 @@ def _meanings(info: inspect.Type, path: str, values: _Values) -> Iterator[tuple[
     """Yield the meanings on which the `values` at `path` rely, and those within them. A union may yield too many."""
     if values is not None and not (values := [each for each in values if each is not None]):
         return
+    path += _tag_of(info)
     if isinstance(info, inspect.EnumType):
         if members := _numbered_members(info.cls, values):
             yield path, members
@@ -72,9 +74,23 @@ def _meanings(info: inspect.Type, path: str, values: _Values) -> Iterator[tuple[
             {"type": "set" if isinstance(info, inspect.SetType | inspect.FrozenSetType) else "list"},
         )
     if isinstance(info, inspect.StructType) and (get_origin(info.cls) or info.cls).__struct_config__.omit_defaults:
-        yield f"{path} (defaults)", {each.encode_name: _default_of(each) for each in info.fields if not each.required}
+        yield f"{path} (defaults)", _defaults_of(info.fields)
     for suffix, part, parts in _parts(info, values or []):
         yield from _meanings(part, path + suffix, None if values is None else parts)
+
+
+def _defaults(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield the defaults of the record at `path`, and of those within it. An earlier version may have omitted them."""
+    path += _tag_of(info)
+    if isinstance(info, _RECORD_TYPES):
+        yield f"{path} (defaults)", _defaults_of(info.fields)
+    for suffix, part, _ in _parts(info, []):
+        yield from _defaults(part, path + suffix)
+
+
+def _defaults_of(fields: tuple[inspect.Field, ...]) -> dict[str, str]:
+    """Return the defaults of those of a record's fields that have one."""
+    return {each.encode_name: _default_of(each) for each in fields if not each.required}
 
 
 def _numbered_members(cls: Any, values: _Values) -> dict[str, str]:
@@ -101,7 +117,10 @@ def _default_of(field: inspect.Field) -> str:
     if field.default_factory is NODEFAULT and (field.default is NODEFAULT or field.default is UNSET):
         return "UNSET"
     default = field.default if field.default_factory is NODEFAULT else field.default_factory()
-    return f"`{to_builtins(default, enc_hook=repr, order='deterministic')!r}`"
+    try:
+        return f"`{to_builtins(default, enc_hook=repr, order='deterministic')!r}`"
+    except TypeError, ValueError:  # such as a set whose members have no order
+        return "a value without a fixed text"
 
 
 def _parts(info: inspect.Type, values: list[Any]) -> list[tuple[str, inspect.Type, list[Any]]]:
@@ -110,7 +129,7 @@ def _parts(info: inspect.Type, values: list[Any]) -> list[tuple[str, inspect.Typ
         case inspect.Metadata():
             return [("", info.type, values)]
         case inspect.UnionType():
-            return [(*_alternative(each), _tagged(each, values)) for each in info.types]
+            return [("", each, _tagged(each, values)) for each in info.types]
         case inspect.TupleType():
             return [(f"[{number}]", each, _at(values, number)) for number, each in enumerate(info.item_types)]
         case inspect.CollectionType():
@@ -126,9 +145,9 @@ def _parts(info: inspect.Type, values: list[Any]) -> list[tuple[str, inspect.Typ
     return [(f".{field.encode_name}", field.type, [each.get(field.encode_name) for each in maps]) for field in fields]
 
 
-def _alternative(info: inspect.Type) -> tuple[str, inspect.Type]:
-    """Return what an alternative of a union adds to a path, and its type."""
-    return "" if (tag := getattr(info, "tag", None)) is None else f"({tag})", info
+def _tag_of(info: inspect.Type) -> str:
+    """Return what a struct's tag adds to a path. It does so outside a union too, which the struct may join later."""
+    return "" if (tag := getattr(info, "tag", None)) is None else f"({tag})"
 
 
 def _tagged(info: inspect.Type, values: list[Any]) -> list[Any]:

@@ -6,7 +6,7 @@ method returns a coroutine, and a blocking proxy as an instance, where it return
 """
 
 from collections.abc import Callable, Coroutine
-from typing import Annotated, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import Annotated, Any, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from aegis_replication._base.options import ReadLevel, ReadReplica
 from aegis_replication.state_machine._requests import Command
@@ -65,11 +65,11 @@ class MarkedMethod(Protocol[P, Result_co, Request_co]):
         ...
 
     @overload
-    def __get__(
+    def __get__[Owner](
         self, machine: None, owner: type[Owner], /
     ) -> RequestableCall[Owner, P, Result_co, Coroutine[Any, Any, Result_co], Request_co]: ...
     @overload
-    def __get__(self, machine: Owner, owner: type[Owner], /) -> MethodCall[Owner, P, Result_co, Result_co]: ...
+    def __get__[Owner](self, machine: Owner, owner: type[Owner], /) -> MethodCall[Owner, P, Result_co, Result_co]: ...
 
 
 class CommandMark(Protocol):
@@ -84,14 +84,14 @@ class Engine(Protocol):
     schema: str
 
 
-class AsyncCall(Generic[Owner]):
+class AsyncCall[Owner]:
     """The `call` method of an async proxy."""
 
     async def __call__(self, method: MethodCall[Owner, P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
         raise NotImplementedError
 
 
-class BlockingCall(Generic[Owner]):
+class BlockingCall[Owner]:
     """The `call` method of a blocking proxy."""
 
     def __call__(self, method: MethodCall[Owner, P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -102,6 +102,6 @@ class ProxyCall(Protocol):
     """The attribute `call`, which only proxies have."""
 
     @overload
-    def __get__(self, machine: None, owner: type[Owner], /) -> AsyncCall[Owner]: ...
+    def __get__[Owner](self, machine: None, owner: type[Owner], /) -> AsyncCall[Owner]: ...
     @overload
-    def __get__(self, machine: Owner, owner: type[Owner], /) -> BlockingCall[Owner]: ...
+    def __get__[Owner](self, machine: Owner, owner: type[Owner], /) -> BlockingCall[Owner]: ...

@@ -12,7 +12,7 @@ from weakref import ref
 import msgspec
 
 from aegis_replication._classes.containers import SCALAR_TYPES, field_names, parts_within, set_field
-from aegis_replication._classes.local_times import LocalTimeDict
+from aegis_replication._classes.local_times import LocalTimeDict, LocalTimeFrozenSet, LocalTimeSet
 from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet, as_ordered_set, is_numeric
 from aegis_replication._classes.records import NewerFields
 
@@ -23,7 +23,7 @@ _ATOMIC_TYPES = SCALAR_TYPES | {bytearray, date, datetime, time, timedelta, Deci
 def replace_containers(
     value: Any, newer: NewerFields, *, sets: bool, dicts: bool, former: list[ref[Any]] | None = None
 ) -> Any:
-    """Return a decoded value with ordered sets if `sets`, and with dicts that find local times if `dicts`.
+    """Return a decoded value with ordered sets if `sets`, and with containers that find local times if `dicts`.
 
     Lists, other dicts and objects change in place. A named tuple that is rebuilt keeps its fields in `newer`.
     `former` receives a weak reference to each set that is replaced.
@@ -37,6 +37,10 @@ def replace_containers(
             new = ordered(value)
         elif all(map(is_numeric, value)):
             new = as_ordered_set(value)
+        elif dicts and _has_datetime(value):
+            new = (LocalTimeSet if kind is set else LocalTimeFrozenSet)(
+                _replace_each(value, newer, sets, dicts, former)
+            )
         else:
             new = ordered(_replace_each(value, newer, sets, dicts, former))
         if former is not None and new is not value:
@@ -46,7 +50,7 @@ def replace_containers(
         keys = _replace_each(value, newer, sets, dicts, former)
         values = _replace_each(value.values(), newer, sets, dicts, former)
         items = [*zip(keys, values, strict=True)]
-        if dicts and (not value or any(type(part) is datetime for key in value for part in parts_within(key))):
+        if dicts and (not value or _has_datetime(value)):
             return LocalTimeDict(items)
         value.clear()
         value.update(items)
@@ -66,6 +70,11 @@ def replace_containers(
                 if after is not before:
                     set_field(value, name, after)
     return value
+
+
+def _has_datetime(keys: Any) -> bool:
+    """Return whether one of the keys of a dict, or members of a set, is or holds a datetime."""
+    return any(type(part) is datetime for key in keys for part in parts_within(key))
 
 
 def _replace_each(parts: Any, newer: NewerFields, sets: bool, dicts: bool, former: list[ref[Any]] | None) -> Any:

@@ -7,6 +7,8 @@ from typing import Any, Final, Literal, Union, get_origin
 import msgspec
 from msgspec import inspect
 
+from aegis_replication._base.typed_decoders import parts_in
+
 TypeForm = str | list[Any]
 """A type as data: the name of the class by which msgspec describes it, or a list of a word and the type's parts."""
 
@@ -52,6 +54,12 @@ def form_of(info: inspect.Type) -> TypeForm:
             removed = _removed_field_forms(info.cls, fields)
             return ["fields", False, False, None, None, *map(_field_form, fields), *removed]
     return type(info).__name__
+
+
+def is_recursive(info: inspect.Type) -> bool:
+    """Return whether a type, or one within it, contains itself. Such a type has no form."""
+    fields = [(part, field) for part in parts_in(info) for field in getattr(part, "fields", ())]
+    return any(inner is record for record, field in fields for inner in parts_in(field.type))
 
 
 def _field_form(field: inspect.Field) -> list[Any]:

@@ -2,7 +2,7 @@
 
 from copy import copy
 from random import Random
-from typing import Self
+from typing import Any, Self
 
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.exchange import Exchange
@@ -16,6 +16,22 @@ class ClientBase:
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._write, self._deadline, self._topology = dispatcher.write, dispatcher.deadline, dispatcher.topology
+        if not hasattr(type(self).timeout, "__get__"):  # a subclass's value would hide the one that calls use
+            self.timeout = dispatcher.timeout
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Make calls follow each assignment to `timeout`, even if the subclass replaces that property."""
+        super().__init_subclass__(**options)
+        inherited: Any = cls.__setattr__
+
+        def set_attribute(client: ClientBase, name: str, value: object) -> None:
+            """Set an attribute, and pass a timeout on to the dispatcher."""
+            inherited(client, name, value)
+            if name == "timeout" and hasattr(client, "_dispatcher"):
+                client._dispatcher.timeout = client.timeout
+
+        if cls.timeout is not ClientBase.timeout:
+            cls.__setattr__ = set_attribute  # type: ignore[method-assign,assignment]
 
     def __copy__(self) -> Self:
         """Return a client with the same connections and its own `timeout`."""

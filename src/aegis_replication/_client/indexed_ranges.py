@@ -11,11 +11,22 @@ SEPARATE_RANGES_MAX: Final = 32
 STATUSES_MAX: Final = 10_000
 
 
+class KnownDefaults:
+    """The results of a client's checks of one class's defaults in one index."""
+
+    def __init__(self) -> None:
+        self.status: bytes | None = None  # the last status with which they were right
+        self.checked: tuple[bytes, int] | None = None  # the build and the version of the record at the last check
+        self.refused: bytes | None = None  # the key of the record at which the last check has failed
+        self.error: Exception | None = None  # of the last check in the background
+
+
 class KnownStatus:
     """The status of one index as a client has last read it. Each use is validated, so it may be outdated."""
 
     __slots__ = (
         "copies",
+        "defaults",
         "inserts",
         "is_known",
         "join_at",
@@ -31,6 +42,7 @@ class KnownStatus:
         self.value: bytes | None = None
         self.state = b""
         self.copies: tuple[object, dict[int, bytes]] = (None, {})  # a layout, and a status key in each of its shards
+        self.defaults: dict[bytes, KnownDefaults] = {}
         self.inserts = 0  # how many of this client's last writes in a row have added a record
         self.join_at = 0.0  # after a refusal, the time of the event loop at which lookups try their short paths again
         self.repair_at = 0.0  # the time of the event loop at which the next background repair may begin

@@ -1,6 +1,6 @@
 """The state that a client's queues share. It lies outside `queues`, which a client imports only at first use."""
 
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from aegis_replication._client.held_jobs import HeldJobs
@@ -12,11 +12,7 @@ class Finishing(Protocol):
     async def finish(self) -> None: ...
 
 
-ClockT = TypeVar("ClockT")
-ClaimerT = TypeVar("ClaimerT", bound=Finishing)
-
-
-class QueueState(Generic[ClockT, ClaimerT]):
+class QueueState[ClockT, ClaimerT: Finishing]:
     """The clocks, claimers and jobs of one client in one process."""
 
     def __init__(self) -> None:

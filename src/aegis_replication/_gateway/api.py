@@ -116,6 +116,13 @@ class Api:
             return True
         return False
 
+    async def check_health(self, *, is_serializable: bool = False) -> None:
+        """Raise the error of a read, if the cluster can't serve one."""
+        if not is_serializable and self._backends.has_checked_leader and await self._backends.check_leader():
+            return  # one refusal must do, because the nodes delay each
+        if await self.has_users(is_serializable=is_serializable) and not is_serializable:
+            await self._backends.check_leader()
+
 
 def unimplemented_status(path: str) -> Status:
     """Return the status of an unknown method. Its text names the command to use instead."""

@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
-from aegis_replication._client.rpc.levels import ONE, QUORUM, READ_OPTIONS
+from aegis_replication._client.rpc.levels import ONE, QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._core.protocol import wire
 from aegis_replication._gateway.feeds import RETRY_SECONDS, Feeds
 from aegis_replication._gateway.schema import Proto
@@ -46,8 +46,6 @@ _LEADER_READ_TIMEOUT_SECONDS: Final = 0.5  # after which a serializable read acc
 _SHARDED: Final = (
     "the cluster is sharded, but the etcd API needs a single revision order over all keys: use a cluster without shards"
 )
-
-Result = TypeVar("Result")
 
 
 class Backend:
@@ -114,16 +112,16 @@ class Backend:
         self._term = max(self._term, page.header.term)
         return page
 
-    async def _unless_sharded(self, request: Awaitable[Result]) -> Result:
+    async def _unless_sharded[Result](self, request: Awaitable[Result]) -> Result:
         """Return the result of `request`. Raises ConfigError if it had no effect because the cluster gained shards."""
         try:
             return await request
-        except (ShardSplit, InvalidCommand):  # a shard doesn't know Txn
+        except ShardSplit, InvalidCommand:  # a shard doesn't know Txn
             if not self.client._dispatcher.connector.identity.is_sharded:
                 raise
             raise ConfigError(_SHARDED) from None
 
-    async def persist(self, attempt: Callable[[], Awaitable[Result]], requires_leader: bool = False) -> Result:
+    async def persist[Result](self, attempt: Callable[[], Awaitable[Result]], requires_leader: bool = False) -> Result:
         """Repeat an idempotent request throughout an outage. With `requires_leader`, raise EtcdError instead."""
         while True:
             try:
@@ -156,6 +154,18 @@ class Backend:
         header: Header = (await self.read(Txn(()), is_serializable=is_serializable)).header
         return header
 
+    async def check_leader(self) -> bool:
+        """Read as a stranger, and return whether that was refused. Raises any other error.
+
+        Only a node with a leader refuses this read to a stranger. It goes to any replica, because a stranger can't
+        search for the leader.
+        """
+        try:
+            await self.client._dispatcher.unsharded.read(Txn(()), ReadOptions(0), self.client.timeout)
+        except Unauthenticated:
+            return True
+        return False
+
     def stamp(self, response: Proto, header: Header, revision: int | None = None) -> Proto:
         """Fill in the header of a response, and return the response. `revision` overrides that of `header`."""
         stamped = response.header
@@ -172,6 +182,7 @@ class BackendPool:
         self._connect, self._member_id = connect, member_id
         self._pool: dict[str, Backend] = {}  # the least recently used comes first
         self._login_slots = asyncio.Semaphore(_CONCURRENT_LOGINS_MAX)
+        self._stranger: Backend | None = None  # anonymous, and kept although the cluster refuses it
 
     @asynccontextmanager
     async def use(self, token: str) -> AsyncIterator[Backend]:
@@ -196,6 +207,22 @@ class BackendPool:
                 backend.calls -= 1
                 if not backend.calls and self._pool.get(token) is not backend:
                     await backend.client.close()
+
+    @property
+    def has_checked_leader(self) -> bool:
+        """Whether `check_leader` has been needed for this cluster."""
+        return self._stranger is not None
+
+    async def check_leader(self) -> bool:
+        """Do as `Backend.check_leader`, as an anonymous caller."""
+        backend = self._stranger = self._stranger or Backend(self._connect(""), self._member_id)
+        try:
+            return await backend.check_leader()
+        except Refused:  # the cluster was restored under a new id
+            if self._stranger is backend:
+                self._stranger = None
+                await backend.client.close()
+            raise
 
     async def _open_for_token(self, token: str) -> str:
         """Open a backend, and return its token. A cluster without users ignores a token that can't be sent to it."""
@@ -236,6 +263,8 @@ class BackendPool:
             _, backend = self._pool.popitem()
             backend.is_stopping = True
             await backend.client.close()
+        if self._stranger is not None:
+            await self._stranger.client.close()
 
 
 async def _settled_result(error: OutcomeUnknown) -> Any:

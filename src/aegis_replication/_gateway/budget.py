@@ -42,21 +42,21 @@ class Budget:
                         async with asyncio.timeout_at(deadline):
                             await self._has_changed.wait()
 
-    def __contains__(self, share: "Share") -> bool:
+    def __contains__(self, share: Share) -> bool:
         return share in self._sizes
 
-    def count(self, share: "Share", size_bytes: int) -> None:
+    def count(self, share: Share, size_bytes: int) -> None:
         """Set the memory of a share."""
         self._sizes[share] = size_bytes
         self._has_changed.set()
 
-    def count_unread(self, share: "Share", size_bytes: int, disconnect: Callable[[], None]) -> None:
+    def count_unread(self, share: Share, size_bytes: int, disconnect: Callable[[], None]) -> None:
         """Set the memory of a share whose response now waits for its client."""
         self.count(share, size_bytes)
         self._unread[share] = asyncio.get_running_loop().time() + READ_SECONDS, disconnect
         self._disconnect_overdue()
 
-    def release(self, share: "Share") -> None:
+    def release(self, share: Share) -> None:
         """Stop counting a share, if it is counted."""
         if self._sizes.pop(share, None) is not None:
             self._unread.pop(share, None)
@@ -72,7 +72,7 @@ class Budget:
             disconnect()
         return None
 
-    def _is_filled_by(self, shares: Iterable["Share"]) -> bool:
+    def _is_filled_by(self, shares: Iterable[Share]) -> bool:
         """Return whether `shares` leave no room."""
         sizes = [self._sizes[each] for each in shares]
         return sum(sizes) - max(sizes, default=0) >= BUDGET_BYTES

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.client.cursors import Span
-from aegis_replication._core.coordination.server.polls import common_prefix
+from aegis_replication._core.coordination.cursors import Span
+from aegis_replication._core.keys.polls import common_prefix
 from aegis_replication.errors import AegisError, DeadlineExceeded, PermissionDenied, Retryable, Unusable
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, prefix_end
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, ChangePage, Changes, Header, KeyChange, Select
@@ -103,7 +103,7 @@ class Subscription:
                 self.inbox.count(changes, 1)
             self.wake()
 
-    def attach(self, feed: "_Feed") -> None:
+    def attach(self, feed: _Feed) -> None:
         """Receive the changes of `feed`. Those that it has passed already will be read from the history."""
         self.feed = feed
         feed.add(self)
@@ -189,7 +189,7 @@ class Feeds:
 class _Feed:
     """Polls for the changes of one range while it has subscriptions. For that time, it is listed in `table`."""
 
-    def __init__(self, feeds: Feeds, table: "dict[Span, _Feed]", span: Span, header: Header) -> None:
+    def __init__(self, feeds: Feeds, table: dict[Span, _Feed], span: Span, header: Header) -> None:
         self._feeds, self._feeds_by_span, self._span, self._history_id = feeds, table, span, header.history_id
         self.next_revision = header.revision + 1  # all earlier changes have been offered
         self._subscriptions_by_prefix: dict[bytes, dict[Subscription, None]] = {}  # by their prefix
@@ -242,7 +242,7 @@ class _Feed:
                 await self._fetch(self._feeds.poll, WAIT_MS_MAX)
             except Unusable:
                 break
-            except (Retryable, DeadlineExceeded):
+            except Retryable, DeadlineExceeded:
                 for each in self.members():
                     each.inbox.has_outage.set()
             except AegisError:

@@ -174,7 +174,7 @@ def _parse(method: Method, message: bytes) -> Proto:
         raise EtcdError(REQUEST_TOO_LARGE)
     try:
         return method.request.FromString(decompress(message))
-    except (DecodeError, zlib.error):
+    except DecodeError, zlib.error:
         raise EtcdError(invalid(f"aegis: the {method.request.__name__} is malformed or nested too deeply")) from None
 
 

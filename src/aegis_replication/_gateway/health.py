@@ -27,7 +27,7 @@ async def answer_probe(api: Api, request: web.BaseRequest) -> web.Response:
         if check not in request.query.getall("exclude", ()):
             try:
                 if check.endswith("_read"):
-                    await api.has_users(is_serializable=check == "serializable_read")
+                    await api.check_health(is_serializable=check == "serializable_read")
                 report += f"[+]{check} ok\n"
             except AegisError as error:
                 report, is_healthy = f"{report}[-]{check} failed: {status_of(error).text}\n", False

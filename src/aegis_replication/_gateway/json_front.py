@@ -97,7 +97,7 @@ class JsonFront:
     async def _serve_health(self) -> web.Response:
         """Report whether the cluster answers."""
         try:
-            await self._api.has_users()
+            await self._api.check_health()
         except AegisError as error:
             return _respond({"health": "false", "reason": status_of(error).text}, 503)
         return _respond({"health": "true", "reason": ""})

@@ -124,7 +124,7 @@ async def _acquire(
                     raise EtcdError(lost)
                 if own.items[0][1].version != place.header.revision:
                     continue  # another call has put the key since, and could still delete it
-        except (AegisError, asyncio.CancelledError):
+        except AegisError, asyncio.CancelledError:
             with suppress(AegisError):  # the key was never put, or it ends with its lease
                 await _leave_queue(backend, key, await joining)
             raise
@@ -166,7 +166,7 @@ async def _wait_for_earlier_keys(backend: Backend, name: bytes, created: int) ->
 
 async def _watch_changes(
     backend: Backend, span: Span, after: Header, requires_leader: bool = False
-) -> AsyncGenerator[KeyChange, None]:
+) -> AsyncGenerator[KeyChange]:
     """Yield the changes of a range since a read. Ends if the history no longer has them."""
     query = Changes(*span, after.revision + 1, 0, WAIT_MS_MAX, after.history_id)
     with suppress(Compacted):

@@ -24,13 +24,13 @@ class Connections:
     grpc: Callable[[], asyncio.Protocol]
     json: Callable[[], asyncio.Protocol]
     requires_tls: bool
-    open: dict["_Connection", None] = field(default_factory=dict)  # the oldest comes first
+    open: dict[_Connection, None] = field(default_factory=dict)  # the oldest comes first
 
     def accept(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
         return _Connection(self)
 
-    def add(self, connection: "_Connection") -> None:
+    def add(self, connection: _Connection) -> None:
         """Count a new connection. Beyond the limit, close the busiest address's oldest one that hasn't spoken yet."""
         self.open[connection] = None
         if len(self.open) > min(CONNECTIONS_MAX, descriptors_max() // _FDS_PER_CONNECTION):

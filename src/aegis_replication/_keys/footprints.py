@@ -17,18 +17,18 @@ class LockSet:
         self.read_ranges = list(footprint.scanned)
         self.cleared = list(footprint.cleared)
 
-    def add(self, other: "LockSet") -> None:
+    def add(self, other: LockSet) -> None:
         """Include all that `other` touches."""
         self.read |= other.read
         self.written |= other.written
         self.read_ranges += other.read_ranges
         self.cleared += other.cleared
 
-    def conflicts(self, other: "LockSet") -> bool:
+    def conflicts(self, other: LockSet) -> bool:
         """Whether one of the two sets writes something that the other touches."""
         return self.writes_overlap(other) or other.writes_overlap(self)
 
-    def contested_key(self, other: "LockSet") -> bytes:
+    def contested_key(self, other: LockSet) -> bytes:
         """Return the lowest key on which this set conflicts with `other`. The sets must conflict."""
         found: list[bytes] = []
         for writer, toucher in ((self, other), (other, self)):
@@ -43,7 +43,7 @@ class LockSet:
         """Whether `key` lies in a range that is read."""
         return _any_key_in_spans(self.read_ranges, (key,))
 
-    def writes_overlap(self, other: "LockSet") -> bool:
+    def writes_overlap(self, other: LockSet) -> bool:
         """Whether this set writes something that `other` touches."""
         if not (self.written.isdisjoint(other.written) and self.written.isdisjoint(other.read)):
             return True

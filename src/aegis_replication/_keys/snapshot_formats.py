@@ -5,7 +5,7 @@ from enum import IntEnum, unique
 
 @unique
 class SnapshotFormat(IntEnum):
-    """The kind of part that a head introduces. docs/data-files.md gives the layouts. Never reuse a number."""
+    """The kind of part that a head introduces. docs/internals/data-files.md gives the layouts. Never reuse a number."""
 
     KEYS = 1
     INTENTS = 2  # the unresolved transactions of a shard

@@ -89,9 +89,9 @@ async def find_cluster_to_join(node: Node) -> str:
     Only the first refusal by a peer with data counts. A voter that lost its directory is refused for that reason, and
     must not rejoin merely because an operator removes it. A peer without data can't know whether a cluster exists.
     """
-    while not (((hello := node.first_refusal) and hello.has_log) or node.engine.has_log or node.failure):  # noqa: ASYNC110
+    while not (((hello := node.first_refusal) and hello.has_log) or node.groups.has_log or node.failure):  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
-    if hello is None or node.engine.has_log or not hello.has_log:
+    if hello is None or node.groups.has_log or not hello.has_log:
         return ""
     return hello.client_address if hello.refusal.startswith(node.id + NOT_A_MEMBER) else ""
 
@@ -113,7 +113,7 @@ async def _ask_until_member(node: Node, config: NodeConfig, login: Login) -> Non
                     raise UnknownMember(f"{node.id} was removed while it was catching up: {_rejoin_advice(node)}")
                 if not (await _wait_until(_is_connected, node, CONTACT_TIMEOUT_SECONDS) or node.failure):
                     raise _no_connection_error(node, members)
-        except (ConfigError, IncompatibleVersion, NoPeerPort):
+        except ConfigError, IncompatibleVersion, NoPeerPort:
             raise
         except AegisError as error:
             if not isinstance(error, Retryable | ChangePending):

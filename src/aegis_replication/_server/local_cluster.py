@@ -21,9 +21,9 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.assembly.sharded_groups import ShardedGroups
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.assembly import LocalPorts, MachineLike, NodeParts
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.joining_role import should_join_as_voter
@@ -60,6 +60,7 @@ class LocalCluster:
       all nodes.
     * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
       `PerReplica(factory)`. Only the last two can have `shards`, which split only if the engine is `Splittable`.
+      With `shard_by`, the `shards` of a new cluster default to "auto".
     * `shards`: spread the keys over this many Raft groups, or pass "auto" or `Sharding(...)`. The nodes are on the
       hosts h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
@@ -128,6 +129,7 @@ class LocalCluster:
             local_ports=self._local_ports,
             random=Random(self._random.getrandbits(64)),
             joins=joins,
+            implies_shards=not joins or self._shard_count() is not None,
         )
         raft = RaftConfig(node_id=name, peers=self._initial_voters, **self._raft)
         self._members[name] = EmbeddedNode(config_from_raft(raft, arguments), parts)
@@ -227,8 +229,8 @@ class LocalCluster:
 
     def _shard_count(self) -> int | None:
         """Return how many shards the running nodes know; 0 during bootstrap, None if the cluster has none."""
-        engines = [node.engine for node in self.nodes.values()]
-        return max((len(each.catalog.placements) for each in engines if isinstance(each, ShardedEngine)), default=None)
+        running = [node.groups for node in self.nodes.values()]
+        return max((len(each.catalog.placements) for each in running if isinstance(each, ShardedGroups)), default=None)
 
     async def _wait_shard_leaders(self, seconds: float) -> None:
         """Wait until each shard has a leader. Raises Unavailable after `seconds`, or if all its replicas halt."""
@@ -236,7 +238,7 @@ class LocalCluster:
             async with asyncio.timeout(seconds):
                 while (count := self._shard_count()) is not None:
                     self._nodes_changed.clear()
-                    replicas = [each for node in self.nodes.values() for each in node.engine.replicas.values()]
+                    replicas = [each for node in self.nodes.values() for each in node.groups.replicas.values()]
                     if 0 < count == len({each.group for each in replicas if each.raft.is_leader} - {CATALOG_GROUP}):
                         return
                     halted = Counter(each.group for each in replicas if each.halted)

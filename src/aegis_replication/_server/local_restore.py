@@ -44,7 +44,8 @@ async def restore(
 
     An ordinary SQLite file needs its `SQLiteEngine` as `state_machine`, and room for two copies in TMPDIR. It is only
     read, and its tables take the place of those that `schema` would make. Raises InvalidArgument, with a note for each
-    broken foreign key and each feature that the engine refuses. A backup needs no `state_machine`.
+    broken foreign key and each feature that the engine refuses. With `shard_by`, the file must also follow its rules,
+    and `shards` defaults to "auto". A backup needs no `state_machine`.
 
     `on_progress` is called from another thread, with the work done and the total of each step.
 

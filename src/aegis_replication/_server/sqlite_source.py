@@ -15,8 +15,8 @@ from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._base.sqlite_files import ENGINE_FILE, OnStep
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._server.machines import MachineLike, check_factory, with_engine_factory
-from aegis_replication._server.storage_engines.declarations import checked_handlers
+from aegis_replication._server.engines.declarations import checked_handlers
+from aegis_replication._server.machines import MachineLike, check_factory, shards_refusal, with_engine_factory
 from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
 from aegis_replication.errors import InvalidArgument, StorageError
 from aegis_replication.log import FORMAT_HIGHEST, SnapshotMeta
@@ -32,7 +32,6 @@ from aegis_replication.storage.backup_file import (
     spool_file,
 )
 from aegis_replication.storage.packing import list_files, pack
-from aegis_replication.storage_engine import Splittable
 
 # A node takes the state at entry 1 for an empty one.
 _META: Final = SnapshotMeta(1, 2, 0, make_configuration(["sqlite"], format=FORMAT_HIGHEST).encode(), 2)
@@ -79,7 +78,7 @@ def _backup_of(path: str, state_machine: MachineLike, on_step: OnStep, needs_spl
         try:
             spool = stack.enter_context(spool_file())
             with tempfile.TemporaryDirectory(prefix="aegis-restore-", dir=os.getenv("TMPDIR") or None) as work:
-                engine, state = _make_engine(state_machine, Path(work), needs_splits), Path(work, "state")
+                engine, state = _make_engine(state_machine, Path(work), Path(path), needs_splits), Path(work, "state")
                 state.mkdir()
                 engine._aegis_adopt(path, state, on_step)
                 _write_backup(BackupWriter(f"the copy of {path} in TMPDIR", spool.fileno()), engine, state, on_step)
@@ -90,7 +89,7 @@ def _backup_of(path: str, state_machine: MachineLike, on_step: OnStep, needs_spl
         yield stack.enter_context(BackupReader(path, handle=spool.fileno()))
 
 
-def _make_engine(state_machine: MachineLike, directory: Path, needs_splits: bool) -> Any:
+def _make_engine(state_machine: MachineLike, directory: Path, source: Path, needs_splits: bool) -> Any:
     """Return an unopened SQLiteEngine. Raises InvalidArgument for any other machine."""
     engine, replica = None, ReplicaInfo(directory, "restore")
     if isinstance(given := with_engine_factory(state_machine), PerReplica):
@@ -98,11 +97,8 @@ def _make_engine(state_machine: MachineLike, directory: Path, needs_splits: bool
         engine = given.factory(replica)
     if engine is None or not hasattr(engine, "_aegis_adopt"):  # the hook of SQLiteEngine
         raise InvalidArgument("only an SQLiteEngine can take an SQLite file: give a subclass as the state machine")
-    if needs_splits and not isinstance(engine, Splittable):
-        raise InvalidArgument(
-            f"{type(engine).__name__} can't divide the file among shards: add Splittable to its bases, or omit "
-            "--shards and --strategy"
-        )
+    if needs_splits and (reason := shards_refusal(engine, [source])):
+        raise InvalidArgument(reason)
     engine.replica = replica
     checked_handlers(engine)
     return engine
@@ -111,7 +107,7 @@ def _make_engine(state_machine: MachineLike, directory: Path, needs_splits: bool
 def _write_backup(backup: BackupWriter, engine: Any, state: Path, on_step: OnStep) -> None:
     """Write a backup of the engine's files in `state`."""
     name, files = f"sqlite-{_fingerprint(state / ENGINE_FILE)}", list_files(state)
-    is_splittable, done, total = isinstance(engine, Splittable), 0, files[ENGINE_FILE].st_size
+    is_splittable, done, total = engine.shard_by is not None, 0, files[ENGINE_FILE].st_size
     backup.begin(BackupHead(name, "sqlite", DATA_GROUP, *_META.id, 0, 0, __version__, is_splittable=is_splittable))
     backup.begin_part(DATA_GROUP, _META)
     for piece in chain([head_without_sessions(engine.kind)], pack(state, files)):

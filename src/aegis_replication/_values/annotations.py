@@ -1,6 +1,6 @@
 """The fields of dataclasses, structs, models and similar classes, and the types that an annotation contains."""
 
-from dataclasses import fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass
 from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
 from aegis_replication._base.introspection import annotations_of
@@ -58,6 +58,19 @@ def field_types(hint: Any) -> dict[str, Any] | None:
     arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(hint), strict=False))
     found = {name: _substitute(hints.get(name, Any), arguments) for name in defaults}
     return found | {name: Annotated[found[name], each] for name, each in defaults.items() if is_field_info(each)}
+
+
+def constant_default(hint: Any, name: str) -> object:
+    """Return the default of a class's field. For none or a factory, it is a marker, which is no value of a field."""
+    cls: Any = get_origin(hint) or hint
+    if (field := getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None)) and name in field:
+        return field[name].default
+    if hasattr(cls, "__struct_fields__"):
+        return dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False)).get(name, MISSING)
+    declared = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())
+    defaults = {each.name: each.default for each in declared} or getattr(cls, "_field_defaults", {})
+    default: Any = defaults.get(name, MISSING)
+    return default.default if is_field_info(default) else default
 
 
 def _declared_fields(cls: Any) -> dict[str, Any] | None:

@@ -23,7 +23,7 @@ class CheckedJson(ABC):
 
     def encode(self, value: Any, /) -> bytes:
         """Return `value` as JSON. Raises FieldError if readers would get an error or another value."""
-        if self.checks_class:
+        if self.checks_class and type(value) is not self._kind:
             _check_class(self._kind, value)
         data = self.dump(value, by_alias=False)
         try:

@@ -15,7 +15,7 @@ class FieldError(ValueError):
         super().__init__(f"{reason} - at `$.{field}`" if field else reason)  # msgspec appends the outer path
         self.field, self.reason = field, reason
 
-    def within(self, *path: str | int) -> "FieldError":
+    def within(self, *path: str | int) -> FieldError:
         """Return this error as seen from the value that contains its value at `path`."""
         steps = (f"[{step}]" if isinstance(step, int) else step for step in (*path, self.field))
         return type(self)(".".join(filter(None, steps)).replace(".[", "["), self.reason)

@@ -127,6 +127,7 @@ class RoundTrip:
             keys = (key for key in written if key not in self._lossy_keys)
             return [(key if key in self._keys else "[...]", written[key], read[key]) for key in keys]
         if isinstance(written, Set) and isinstance(read, Set) and len(written) == len(read):
+            written, read = set(written), set(read)  # the operators of a stored set would match local times
             if any(isinstance(each, datetime) for each in written - read):
                 raise ValueChanged("", "a set wouldn't find a local time of a clock change: give the datetime in UTC")
             pairs = zip(sorted(written - read, key=repr), sorted(read - written, key=repr), strict=True)

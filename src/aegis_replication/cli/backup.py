@@ -176,7 +176,8 @@ def restore(
         Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
         each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
     shards
-        Turn a backup without shards into a sharded cluster: auto, or a minimum number of hash shards.
+        Turn a backup without shards into a sharded cluster: auto, or a minimum number of hash shards. An SQLite file
+        for an engine with shard_by gets auto by default.
     strategy
         Shard a backup without shards by hash or by key range. --shards then defaults to auto.
     same_cluster
@@ -221,7 +222,7 @@ def restore(
         say(f"  Restored from the {'file' if convert else 'backup'}: {restored.contents}.")
         if restored.contents.machine:
             say("  Give each node that machine, with --state-machine or state_machine=.")
-        if shards or strategy:
+        if restored.shards and not head.shards:
             say("  All keys begin in one shard, which the running cluster splits: see aegis shard map.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}

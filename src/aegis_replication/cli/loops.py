@@ -5,16 +5,14 @@ import signal
 import threading
 from collections.abc import Callable, Coroutine
 from importlib.util import find_spec
-from typing import Any, TypeVar
+from typing import Any
 
 from aegis_replication._base.system.signals import add_signal_handler
 from aegis_replication.cli.unported import refuse_on_windows
 from aegis_replication.errors import ConfigError
 
-Result = TypeVar("Result")
 
-
-def run(main: Coroutine[Any, Any, Result], loop: str = "asyncio", *, handles_signals: bool = False) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result], loop: str = "asyncio", *, handles_signals: bool = False) -> Result:
     """Run `main` on "uvloop", on "asyncio", or on uvloop if it is installed ("auto").
 
     Unless `handles_signals` is set, SIGTERM interrupts `main` as Ctrl-C does.
@@ -28,7 +26,7 @@ def run(main: Coroutine[Any, Any, Result], loop: str = "asyncio", *, handles_sig
         return runner.run(main if handles_signals else _until_sigterm(main))
 
 
-async def _until_sigterm(main: Coroutine[Any, Any, Result]) -> Result:
+async def _until_sigterm[Result](main: Coroutine[Any, Any, Result]) -> Result:
     task = asyncio.current_task()
     assert task is not None, "runs as a task"
     was_asked = False

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from math import ceil
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, get_args
 
 from cyclopts import App, CoercionError, Group, Parameter
 
@@ -15,7 +15,6 @@ from aegis_replication.cli.output import say
 
 COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
 _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 PathOrDash = Annotated[Path, Parameter(allow_leading_hyphen=True)]
 Flag = Annotated[bool, Parameter(negative=())]
@@ -80,7 +79,9 @@ def make_command(name: str, *examples: str, help: str | None = None) -> App:
     return App(name=name, help=help, help_epilogue=_epilogue(examples), version_flags=())
 
 
-def subcommand(app: App, *examples: str, name: str | None = None) -> Callable[[_Function], _Function]:
+def subcommand[Function: Callable[..., Any]](
+    app: App, *examples: str, name: str | None = None
+) -> Callable[[Function], Function]:
     """Return a decorator that adds a function to `app`, as a command whose --help ends with `examples`."""
     return app.command(name=name, help_epilogue=_epilogue(examples), version_flags=())
 

@@ -14,9 +14,9 @@ import msgspec
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._keys.coordination.items import OVERDUE_EXPIRES_MS, expiry_of
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._keys.store.memory import MemoryStore

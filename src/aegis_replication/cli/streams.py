@@ -5,7 +5,9 @@ unbuffered streams: a buffered stream can't be closed while another thread waits
 """
 
 import asyncio
+import os
 import select
+import stat
 import sys
 import threading
 from collections import deque
@@ -13,11 +15,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Generic, TypeVar
+from typing import Any, BinaryIO, Final
 
 from aegis_replication.errors import InvalidArgument
-
-Item = TypeVar("Item")
 
 BATCH_ITEMS_MAX: Final = 1000
 BATCHES_MAX: Final = 2
@@ -79,7 +79,7 @@ async def write_all(sink: BinaryIO, data: bytes) -> None:
     await asyncio.wrap_future(done)
 
 
-class ReadAhead(Generic[Item]):
+class ReadAhead[Item]:
     """Parses a file in a thread, at most BATCHES_MAX batches ahead of the tasks that take the items.
 
     `parse` gets an object with a `read1` method, and yields the items. The constructor parses the first item, so it
@@ -87,10 +87,11 @@ class ReadAhead(Generic[Item]):
     """
 
     def __init__(self, source: BinaryIO, parse: Callable[[Any], Iterator[Item]]) -> None:
-        self._source = source
+        self._source, self._may_block = source, not _is_regular_file(source)
         self._loop: asyncio.AbstractEventLoop
         self._batches: deque[deque[Item]] = deque()  # used by the loop only
         self._batch: deque[Item] = deque()  # used by the thread only
+        self._batch_bytes = 0  # read since the last batch was sent
         self._free_batch_slots = threading.Semaphore(BATCHES_MAX)
         self._state_changed = asyncio.Event()
         self._has_ended = False
@@ -126,9 +127,11 @@ class ReadAhead(Generic[Item]):
         self._free_batch_slots.release()
 
     def read1(self, size: int) -> bytes:
-        """Return the parser's next bytes. Parsed items are sent to the loop first, because the read may block."""
-        self.send_batch()
-        return read_some(self._source, size)
+        """Return the parser's next bytes. Parsed items go to the loop first if they are large or the read may block."""
+        if self._may_block or self._batch_bytes >= CHUNK_BYTES:
+            self.send_batch()
+        self._batch_bytes += len(data := read_some(self._source, size))
+        return data
 
     def _parse_all(self) -> None:
         """Send all items to the loop, followed by the end or the error."""
@@ -151,7 +154,7 @@ class ReadAhead(Generic[Item]):
         if self._batch and not self._has_ended:
             self._free_batch_slots.acquire()
             self._loop.call_soon_threadsafe(self._on_batch, self._batch)
-            self._batch = deque()
+            self._batch, self._batch_bytes = deque(), 0
 
     def _on_batch(self, batch: deque[Item]) -> None:
         """Offer a batch to the tasks, unless `stop` was called."""
@@ -163,6 +166,13 @@ class ReadAhead(Generic[Item]):
         """Record that no more batches follow."""
         self._has_ended, self._error = True, error
         self._state_changed.set()
+
+
+def _is_regular_file(stream: BinaryIO) -> bool:
+    """Return whether `stream` reads a regular file. `seekable` is also true of a pipe on Windows."""
+    with suppress(OSError):  # a stream in memory has no descriptor
+        return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
+    return False
 
 
 def _unbuffered(stream: BinaryIO) -> Any:

@@ -20,9 +20,11 @@ _KEY = re.compile(rf"(.*?)\(((?:(?:{_PART.pattern}), *)*)({_PART.pattern})?\)")
 def shown_key(key: bytes, characters_max: int = 80) -> str:
     """Return a key as `shown` does, but the typed key of a collection as its values."""
     text = key.decode(errors="surrogateescape")
+    if text.isprintable():
+        return shown(key, characters_max)
     plain = len([*takewhile(str.isprintable, text)])
     # The tags of UUIDs and datetimes are printable, and so may be some of the at most 16 bytes after them.
-    for length in range(plain, max(plain - 17, -1), -1) if plain < len(text) else ():
+    for length in range(plain, max(plain - 17, -1), -1):
         with suppress(CorruptKey):
             value = decode(key[len(text[:length].encode()) :])
             parts = ", ".join(map(_format_part, value if isinstance(value, tuple) else (value,)))

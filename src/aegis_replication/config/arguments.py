@@ -14,7 +14,13 @@ from aegis_replication._core.consensus.config import SETTINGS, RaftConfig, durat
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.paths import path_warnings
-from aegis_replication.config.remembered import directory_of, stored_identity, with_stored_address, with_stored_names
+from aegis_replication.config.remembered import (
+    directory_of,
+    refuse_overlooked_data,
+    stored_identity,
+    with_stored_address,
+    with_stored_names,
+)
 from aegis_replication.config.settings import (
     ARGUMENT,
     CLIENT_PORT,
@@ -62,9 +68,12 @@ def config_from_arguments(
     config = NodeConfig() if source is None else _load(source, arguments, uses_stored_address=not peers)
     has_ports = not peers and (arguments.get("cluster.join") or any(map(config.is_set, _NETWORK_KEYS)))
     config = _with_stored_cluster(_with_arguments(config, arguments, is_loaded=source is not None))
+    refuse_overlooked_data(config)
     in_file = {} if source is None else asdict(config.raft)
     raft = RaftConfig(config.node_id, peers, **_raft_options(in_file, options or {}))
     config = _with_raft_settings(config, raft)
+    if "format_highest" in (options or {}):  # given, even its default has an effect
+        config = replace(config, origins={**config.origins, "raft.format_highest": ARGUMENT})
     if not has_ports:
         config = _with_peers(config, raft.addresses, raft) if peers else _without_peers(config, raft)
     if any(config.peers.values()) and not config.node.listen:

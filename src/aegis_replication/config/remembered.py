@@ -13,7 +13,9 @@ import msgspec
 from aegis_replication._base.paths import directory_of as directory_of
 from aegis_replication._base.system.files import sync_with_metadata
 from aegis_replication.config.loading import load_config
+from aegis_replication.config.paths import path_beside_file
 from aegis_replication.config.settings import NodeConfig
+from aegis_replication.errors import ConfigError
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import has_identity, read_identity, storage_errors
 from aegis_replication.storage.files import RealFiles
@@ -26,6 +28,7 @@ _PEER_ADDRESS_KEYS: Final = ("node.peer_listen", "node.peer_advertise")
 def load_node_config(path: str | Path | None, flags: Mapping[str, Any]) -> NodeConfig:
     """Return the result of `load_config`, with omitted names and peer addresses taken from the data directory."""
     config = with_stored_names(load_config(path, flags=flags))
+    refuse_overlooked_data(config)
     if _has_peer_address(config):
         return config
     return with_stored_names(load_config(path, flags={**flags, **_read_stored_address(config.node.data)}))
@@ -59,6 +62,20 @@ def stored_identity(directory: str) -> Identity | None:
     """Return the identity of a data directory without locking it; None for a new one. Raises StorageError."""
     with storage_errors(directory):
         return read_identity(RealFiles(), directory) if has_identity(directory) else None
+
+
+def refuse_overlooked_data(config: NodeConfig) -> None:
+    """Raise ConfigError if the node would begin without data, although it has some beside its configuration file.
+
+    The node doesn't take that directory, which may be an old copy, and would then lack votes and writes.
+    """
+    found = path_beside_file(config, "data")
+    identity = stored_identity(found) if found and not stored_identity(config.node.data) else None
+    if identity and (config.cluster.node_id or identity.node) == identity.node:
+        raise ConfigError(
+            f"node.data refers to the new directory {Path(config.node.data).absolute()}, but {found} has the data of "
+            f"node {identity.node}: set node.data to the absolute path of the one that you mean"
+        )
 
 
 def remember_address(config: NodeConfig, directory: str) -> None:

@@ -31,10 +31,13 @@ class ShardSettings(msgspec.Struct, frozen=True):
 
     given: dict[str, Any] = {}  # those of `settings_of` that were set; empty: shards weren't asked for
     site: Site = Site()
+    is_implied: bool = False  # whether the node's engine has `shard_by`, which asks for one shard that can split
 
     @property
     def sharding(self) -> Sharding | None:
         """The given settings with defaults for the others; None if shards weren't asked for."""
+        if self.is_implied:
+            return sharding_of({"shard_count": "auto" if self.given.get("adaptive", True) else 1} | self.given)
         return sharding_of(self.given) if self.given else None
 
     def check_values(self) -> None:

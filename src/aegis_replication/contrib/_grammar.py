@@ -70,7 +70,7 @@ class Location:
         """Whether the nodes run by themselves, so that the location has no settings for them."""
         return not self.is_directory and self.place != MEMORY
 
-    def has_place_of(self, other: "Location") -> bool:
+    def has_place_of(self, other: Location) -> bool:
         """Return whether both locations name the same database. Sites share all keys but those of the backends."""
         places = {os.path.realpath(each.place) if each.is_directory else each.place for each in (self, other)}
         return len(places) == 1
@@ -87,7 +87,7 @@ class Location:
                 found[name] = readers[name](text)
             except OSError as error:
                 raise ConfigError(f"the location's {name} can't be read: {error.strerror}") from None
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 raise ConfigError(f"the location's {name} is invalid: see the documentation of client_for") from None
         return found
 

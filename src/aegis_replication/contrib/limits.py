@@ -36,7 +36,7 @@ class _Windows(NamedTuple):
     previous: int = 0
     current: int = 0
 
-    def at(self, now: float, expiry: int) -> "_Windows":
+    def at(self, now: float, expiry: int) -> _Windows:
         """Return the counters at the time `now`."""
         if now >= self.began_at + 2 * expiry:
             return _Windows(now)

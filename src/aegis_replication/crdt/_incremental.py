@@ -4,7 +4,7 @@ from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from heapq import merge as merge_sorted
 from itertools import chain, islice
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.counters import ResettableCounter, net
@@ -18,8 +18,7 @@ from aegis_replication.crdt.values import canonical, thaw
 from aegis_replication.vector_clock import Dot
 from aegis_replication.vector_clock.codec import checked, open_envelope
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[int, None, T]
+type Steps[T] = Generator[int, None, T]
 """Incremental work with a result. Each step handles up to STEP_ENTRIES entries and yields 1."""
 
 ENTRIES_PER_STEP: Final = 64
@@ -27,7 +26,7 @@ _ITEMS_PER_SORT_STEP: Final = 2048
 _INDEXED_DOTS_MAX: Final = 1024  # of a delta that is merged in one step
 
 
-def batches(items: Iterable[T], size: int = ENTRIES_PER_STEP) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size: int = ENTRIES_PER_STEP) -> Iterator[list[T]]:
     """Yield `items` in lists of at most `size`."""
     rest = iter(items)
     while batch := [*islice(rest, size)]:

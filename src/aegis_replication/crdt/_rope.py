@@ -1,6 +1,7 @@
 """The elements of a sequence in their order, as a B-tree that finds an index or a subtree's end in logarithmic time."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from math import ceil
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,9 @@ class Span(msgspec.Struct, eq=False, gc=False):
     size: int = 0  # the number of visible elements: `length` or 0
     depth: int = 0  # of the first element; each further one is deeper by 1
     block: int = NOWHERE
+    # The sorted children of a parent, which is alone in its span. Empty if the only one is the next element of the run.
+    left: Sequence[Dot] = ()
+    right: Sequence[Dot] = ()
 
 
 class _Block(msgspec.Struct, eq=False, gc=False):
@@ -82,50 +86,65 @@ class Rope:
                 stack += [each for each in reversed(block.items) if each.size]
                 continue
             if block.content is None:
-                visible = [span for span in block.items if span.size]
-                block.content = join([span.run.content[span.offset : span.offset + span.size] for span in visible])
+                block.content = join(
+                    [span.run.content[span.offset : span.offset + span.size] for span in block.items if span.size]
+                )
             yield block.content
 
-    def insert(self, span: Span, neighbour: Span, *, is_after: bool) -> None:
-        """Insert `span` directly before or after `neighbour`."""
-        span.block = neighbour.block
-        block = self._blocks[span.block]
-        block.items.insert(block.items.index(neighbour) + is_after, span)
-        self.refresh(span)
+    def insert(self, spans: list[Span], neighbour: Span, *, is_after: bool) -> None:
+        """Insert `spans`, in this order, directly before or after `neighbour`."""
+        number, size, depth = neighbour.block, 0, spans[0].depth
+        for span in spans:
+            span.block, span.size = number, 0 if span.erasures else span.length
+            size += span.size
+            if span.depth < depth:  # faster than min()
+                depth = span.depth
+        block = self._blocks[number]
+        at = block.items.index(neighbour) + is_after
+        block.items[at:at] = spans
+        self._grow(number, size, depth)
         while len(block.items) > _ITEMS_PER_BLOCK_MAX:
             block = self._split(block)
 
     def refresh(self, span: Span) -> None:
-        """Update the blocks above a span that is new, or whose length or erasures have changed."""
-        number, depth, blocks = span.block, span.depth, self._blocks
-        if number == NOWHERE:
-            return
-        growth = (0 if span.erasures else span.length) - span.size
-        span.size += growth
+        """Update the blocks above a span whose length or erasures have changed."""
+        if span.block != NOWHERE:
+            growth = (0 if span.erasures else span.length) - span.size
+            span.size += growth
+            self._grow(span.block, growth, span.depth)
+
+    def _grow(self, number: int, growth: int, depth: int) -> None:
+        """Add `growth` to the size of a block of spans and of those above it, and limit their depth to `depth`."""
+        blocks = self._blocks
         blocks[number].content = None
         while number != NOWHERE:
             block = blocks[number]
             block.size += growth
-            if depth < block.depth:  # faster than min()
+            if depth < block.depth:
                 block.depth = depth
             number = block.block
 
     def _split(self, block: _Block) -> _Block:
-        """Move the second half of a block into a new one, and return the block that contains both."""
+        """Divide an overfull block evenly among itself and new ones, and return the block that contains them."""
         if block is self.top:
             self.top = self._new_block([block], NOWHERE)
-        half, above = len(block.items) // 2, self._blocks[block.block]
-        second = self._new_block(block.items[half:], block.block)
-        del block.items[half:]
-        block.size -= second.size
-        block.depth = min([item.depth for item in block.items])
-        above.items.insert(above.items.index(block) + 1, second)
+        items, above = block.items, self._blocks[block.block]
+        length = ceil(len(items) / ceil(len(items) / _ITEMS_PER_BLOCK_MAX))
+        others = [self._new_block(items[at : at + length], block.block) for at in range(length, len(items), length)]
+        del items[length:]
+        block.size -= sum([other.size for other in others])
+        block.depth = min([item.depth for item in items])
+        at = above.items.index(block) + 1
+        above.items[at:at] = others
         return above
 
     def _new_block(self, items: list[Any], above: int) -> _Block:
-        block, number = _Block(items, 0, min([item.depth for item in items]), above), len(self._blocks)
+        number, size, depth = len(self._blocks), 0, items[0].depth
         for item in items:
             item.block = number
-            block.size += item.size
+            size += item.size
+            if item.depth < depth:
+                depth = item.depth
+        block = _Block(items, size, depth, above)
         self._blocks.append(block)
         return block

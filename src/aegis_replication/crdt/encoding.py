@@ -134,12 +134,15 @@ def _read_leaf(kind: type[Kind], body: Any, actors: list[str], seen: CausalConte
     leaf: Store = {}
     if type(body) is not list or len(body) % 3:
         raise InvalidArgument("entries must be triples of actor, number and payload")
+    prefixes, read_payload, extent_of = seen.prefixes, kind.read_payload, kind.extent
     for place, number, plain in zip(body[::3], body[1::3], body[2::3]):
-        dot = (actors[count(place)], count(number, least=1))
-        payload = kind.read_payload(plain)
+        actor = actors[place if type(place) is int and place >= 0 else count(place)]
+        payload = read_payload(plain)
+        dot, extent = (actor, number), extent_of(payload)
         # A dot outside its context would be taken for unseen at every join, and could never be removed.
-        extent = kind.extent(payload)
-        if dot != ANCHOR and (dot not in seen or (extent > 1 and (dot[0], number + extent - 1) not in seen)):
-            raise InvalidArgument(f"dot {dot} is not in the context")
+        if not (type(number) is int and 0 < number <= prefixes.get(actor, 0) - extent + 1):
+            last = (actor, count(number, least=1) + extent - 1)
+            if dot != ANCHOR and (dot not in seen or (extent > 1 and last not in seen)):
+                raise InvalidArgument(f"dot {dot} is not in the context")
         leaf[dot] = payload
     return leaf

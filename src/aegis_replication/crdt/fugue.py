@@ -12,8 +12,11 @@ of the sequence that is no deeper, so placing an insert needs no walk along a ty
 """
 
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
 
 from aegis_replication.crdt._rope import NOWHERE, Rope, Span
 from aegis_replication.crdt.kernel import CausalContext, Store
@@ -30,9 +33,11 @@ Rewind: TypeAlias = list[tuple[str, int, int, int]]
 """The changes that show an earlier version: ranges of elements (actor, first, last), with a change of erasures."""
 
 _REWOUND_DOTS_MAX: Final = 2048  # a rewind is applied in one step
+_STEP: Final = range(8)  # the visits to spans in one step of a traversal
+_SPANS_INSERTED_MIN: Final = 100  # a traversal gathers so many before it changes the rope
 
 
-class Run(NamedTuple):
+class Run(msgspec.Struct, frozen=True, gc=False):
     """An insert, kept under the dot of its first element."""
 
     parent: Dot
@@ -55,7 +60,7 @@ class Tree:
     root.
     """
 
-    __slots__ = ("_store", "_context", "_starts", "_spans", "_children", "_waiting", "_removed", "_due", "added",
+    __slots__ = ("_store", "_context", "_starts", "_ends", "_spans", "_waiting", "_removed", "_due", "added",
                  "is_outdated", "rope")  # fmt: skip
 
     def __init__(self, store: Store, context: CausalContext) -> None:
@@ -68,15 +73,15 @@ class Tree:
         # The disjoint spans of all elements that an entry mentions, and their sorted first numbers by actor.
         # Invariant: a parent is alone in its span.
         self._spans: dict[Dot, Span] = {ROOT: self.rope.start}
-        self._starts: dict[str, list[int]] = {}
-        # For each side: element -> its placed children, sorted. Absent if its only child is the next one of its run.
-        self._children: tuple[dict[Dot, list[Dot]], ...] = ({}, {})
-        # Element that isn't placed -> its child runs.
-        self._waiting: dict[Dot, list[Dot]] = {}
+        self._starts = defaultdict[str, list[int]](list)
+        # Actor -> the number after its last span.
+        self._ends: dict[str, int] = {}
+        # Element that the store lacks and the context hasn't seen -> its child runs.
+        self._waiting: dict[Dot, list[Span]] = {}
         # The parents whose children were attached to the root.
         self._removed: set[Dot] = set()
-        # The runs that the next `update` tries to place.
-        self._due: list[Dot] = []
+        # The runs that the next `update` tries to place, each by its first span.
+        self._due: list[Span] = []
 
     @property
     def is_current(self) -> bool:
@@ -95,33 +100,27 @@ class Tree:
                 self._due += waiting.pop(parent, ())
 
     def update(self) -> Iterator[None]:
-        """Add the entries in `added`, one span in each step. Exhaust the steps before any other call."""
-        store, due, added, self.added = self._store, self._due, self.added, []
-        runs: list[Dot] = []
+        """Add the entries in `added`, a few spans in each step. Exhaust the steps before any other call."""
+        store, ends, added, self.added = self._store, self._ends, self.added, []
         targets: list[tuple[str, int, int]] = []
         for dot in added:
-            if type(entry := store[dot]) is Run:
-                spans, overlaps = [], False
-                for span in self._cut(dot, len(entry.content)):
-                    spans.append(span)
-                    overlaps |= span.run is not None
-                    self.is_outdated |= overlaps or span.dot in self._removed
-                    yield
-                if not overlaps:  # in a new tree, only the runs of a corrupt state overlap
-                    runs.append(dot)
-                    for span in spans:
-                        span.run, span.offset = entry, span.dot[1] - dot[1]
-            else:
+            entry, (actor, number) = store[dot], dot
+            if type(entry) is not Run:
                 targets += entry.targets
-                yield
+            elif number < ends.get(actor, 0):
+                yield from self._add_among_spans(dot, entry)
+            else:  # as for most runs, no entry has mentioned this element or a later one
+                self._spans[dot] = span = Span(dot, len(entry.content), entry)
+                self._starts[actor].append(number)
+                ends[actor] = number + span.length
+                self._due.append(span)
+            yield
         for actor, first, last in targets:
             for span in self._cut((actor, first), last - first + 1):
                 span.erasures += 1
                 self.rope.refresh(span)
                 yield
-        due += reversed(runs)  # parents usually come first
-        while due:
-            yield from self._place(due.pop())
+        yield from self._place_due()
 
     def place_at(self, index: int) -> tuple[Dot, int]:
         """Return the parent and side for a new element at a visible index."""
@@ -150,7 +149,8 @@ class Tree:
             return None
         rewind: Rewind = []
         for dot in unseen.dots():
-            if dot in self._removed or any(child in read for side in self._children for child in side.get(dot, ())):
+            children = (*span.left, *span.right) if (span := self._spans.get(dot)) else ()
+            if dot in self._removed or any(child in read for child in children):
                 return None
             if type(entry := self._store.get(dot)) is Run:
                 rewind.append((*dot, dot[1] + len(entry.content) - 1, 1))
@@ -171,46 +171,104 @@ class Tree:
                 span.erasures += sign * change
                 self.rope.refresh(span)
 
-    def _place(self, first: Dot) -> Iterator[None]:
-        """Insert a run into the rope, or let it wait for its parent."""
-        run = self._store[first]
-        (parent,), side = self._cut(run.parent, 1), run.side
-        if parent.block == NOWHERE:
-            if parent.run is not None or run.parent not in self._context:
-                self._waiting.setdefault(run.parent, []).append(first)
-                yield
-                return
-            self._removed.add(run.parent)
-            parent, side = self.rope.start, RIGHT
-        neighbour, is_after = self._add_child(parent, side, first)
+    def _add_among_spans(self, first: Dot, run: Run) -> Iterator[None]:
+        """Give a run the spans of its elements, which other entries may have mentioned, and make it due."""
+        spans, overlaps = [], False
         for span in self._cut(first, len(run.content)):
-            span.depth = parent.depth + side + span.offset
-            self.rope.insert(span, neighbour, is_after=is_after)
-            neighbour, is_after = span, True
-            if span.dot in self._waiting:
-                self._due += self._waiting.pop(span.dot)
+            spans.append(span)
+            overlaps |= span.run is not None
+            self.is_outdated |= overlaps or span.dot in self._removed
             yield
+        if not overlaps:  # in a new tree, only the runs of a corrupt state overlap
+            self._due.append(spans[0])
+            for span in spans:
+                span.run, span.offset = run, span.dot[1] - first[1]
+                self._due += self._waiting.pop(span.dot, ())
 
-    def _add_child(self, parent: Span, side: int, first: Dot) -> tuple[Span, bool]:
-        """Add a run to its siblings. Return its neighbour in the rope, and whether the run comes after that."""
-        has_successor = side == RIGHT and parent.run is not None and parent.offset + 1 < len(parent.run.content)
-        siblings = self._children[side].get(parent.dot)
-        if siblings is None:
-            if not has_successor:
-                self._children[side][parent.dot] = [first]
-                return parent, side == RIGHT
-            siblings = self._children[side][parent.dot] = [(parent.dot[0], parent.dot[1] + 1)]
+    def _place_due(self) -> Iterator[None]:
+        """Place each due run, or let it wait for its parent.
+
+        Runs whose parents aren't in the rope are linked first, so that a whole subtree enters the rope in one piece.
+        """
+        spans, tops = self._spans, list[tuple[Span, int, Span]]()
+        for span in self._due:
+            run = span.run
+            if (parent := spans.get(run.parent)) is None or parent.length > 1:
+                (parent,) = self._cut(run.parent, 1)
+            if parent.block != NOWHERE:
+                tops.append((parent, run.side, span))
+            elif parent.run is not None:
+                self._link(parent, run.side, span.dot)
+            elif run.parent not in self._context:
+                self._waiting.setdefault(run.parent, []).append(span)
+            else:
+                self._removed.add(run.parent)
+                tops.append((self.rope.start, RIGHT, span))
+            yield
+        self._due.clear()
+        for parent, side, top in tops:
+            top.depth = parent.depth + side
+            yield from self._insert_subtree(top, *self._neighbour(parent, side, self._link(parent, side, top.dot)))
+
+    def _link(self, parent: Span, side: int, first: Dot) -> int:
+        """Add a run to the children of `parent`, and return its position among them."""
+        if side == LEFT and not parent.left:
+            parent.left = (first,)  # unlike a list, a tuple costs the garbage collector nothing
+            return 0
+        if side == RIGHT and not parent.right:
+            if parent.run is None or parent.offset + 1 == len(parent.run.content):
+                parent.right = (first,)
+                return 0
+            parent.right = ((parent.dot[0], parent.dot[1] + 1),)
+        siblings = parent.right if side else parent.left
+        if not isinstance(siblings, list):
+            siblings = [*siblings]
+            parent.left, parent.right = (parent.left, siblings) if side else (siblings, parent.right)
         at = bisect_left(siblings, self._original_dot(first), key=self._original_dot)
         siblings.insert(at, first)
+        return at
+
+    def _neighbour(self, parent: Span, side: int, at: int) -> tuple[Span, bool]:
+        """Return the neighbour in the rope of the new child at position `at`, and whether the child follows it."""
+        siblings = parent.right if side else parent.left
         if at:
             previous = self._spans[siblings[at - 1]]
             return self.rope.following(previous, previous.depth), False
-        if side == RIGHT:
-            return parent, True
-        leftmost = siblings[1]
-        while below := self._children[LEFT].get(leftmost):
-            leftmost = below[0]
-        return self._spans[leftmost], False
+        if side == RIGHT or len(siblings) == 1:
+            return parent, side == RIGHT
+        leftmost = self._spans[siblings[1]]
+        while leftmost.left:
+            leftmost = self._spans[leftmost.left[0]]
+        return leftmost, False
+
+    def _insert_subtree(self, top: Span, neighbour: Span, is_after: bool) -> Iterator[None]:
+        """Insert `top`, whose depth is set, and all its descendants beside `neighbour`."""
+        spans, ordered = self._spans, list[Span]()
+        stack: list[Any] = [top]  # a span below None waits only for its left children
+        while stack:
+            for _ in _STEP:
+                if (span := stack.pop()) is None:
+                    span = stack.pop()
+                elif span.left:
+                    stack += span, None
+                    for dot in span.left[::-1]:
+                        stack.append(child := spans[dot])
+                        child.depth = span.depth
+                    continue
+                ordered.append(span)
+                if span.right:
+                    for dot in span.right[::-1]:
+                        stack.append(child := spans[dot])
+                        child.depth = span.depth + 1
+                elif span.offset + span.length < len(span.run.content):
+                    stack.append(child := spans[span.dot[0], span.dot[1] + span.length])
+                    child.depth = span.depth + span.length
+                elif not stack:
+                    break
+            if not stack or len(ordered) >= _SPANS_INSERTED_MIN:
+                self.rope.insert(ordered, neighbour, is_after=is_after)
+                neighbour, is_after, ordered = ordered[-1], True, []
+            yield
 
     def _original_dot(self, first: Dot) -> Dot:
         """Return the original dot of a span's first element, which orders it among its siblings."""
@@ -219,17 +277,11 @@ class Tree:
 
     def _continues_run(self, actor: str, number: int) -> bool:
         """Return whether an element belongs to a run without being its first."""
-        span = self._span_of(actor, number)
-        return span is not None and span.run is not None and (actor, number) not in self._store
-
-    def _span_of(self, actor: str, number: int) -> Span | None:
-        """Return the span that contains an element, or None."""
         starts = self._starts.get(actor, ())
-        if at := bisect_right(starts, number):
-            span = self._spans[actor, starts[at - 1]]
-            if number < span.dot[1] + span.length:
-                return span
-        return None
+        if not (at := bisect_right(starts, number)):
+            return False
+        span = self._spans[actor, starts[at - 1]]
+        return number < span.dot[1] + span.length and span.run is not None and (actor, number) not in self._store
 
     def _cut(self, first: Dot, length: int) -> Iterable[Span]:
         """Return the spans that hold exactly `length` elements from `first` on, splitting or creating them."""
@@ -247,17 +299,19 @@ class Tree:
     def _begin_span(self, dot: Dot, length_max: int) -> Span:
         """Return a new span that begins at `dot`: the rest of an existing one, or up to `length_max` new elements."""
         actor, number = dot
-        head, starts = self._span_of(actor, number), self._starts.setdefault(actor, [])
+        starts = self._starts[actor]
         at = bisect_right(starts, number)
-        if head is None:
+        head = self._spans[actor, starts[at - 1]] if at else None
+        if head is None or head.dot[1] + head.length <= number:
             span = Span(dot, length_max if at == len(starts) else min(length_max, starts[at] - number))
+            self._ends[actor] = max(self._ends.get(actor, 0), number + span.length)
         else:
             kept = number - head.dot[1]
             span = Span(dot, head.length - kept, head.run, head.offset + kept, head.erasures, depth=head.depth + kept)
             head.length = kept
             if head.block != NOWHERE:
                 self.rope.refresh(head)
-                self.rope.insert(span, head, is_after=True)
+                self.rope.insert([span], head, is_after=True)
         starts.insert(at, number)
         self._spans[dot] = span
         return span

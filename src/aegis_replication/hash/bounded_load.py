@@ -46,6 +46,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
     __slots__ = ("_partitions", "_load_factor", "_vnodes", "_points")
 
     algorithm = "bounded_load"
+    _hash_bits_min = 63
     accepts_weights = True
 
     def __init__(

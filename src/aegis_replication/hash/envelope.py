@@ -1,7 +1,5 @@
 """The envelope of encoded placements and partitionings: magic, version, canonical body and checksum."""
 
-from typing import Generic, TypeVar
-
 import msgspec
 import xxhash
 
@@ -10,10 +8,8 @@ from aegis_replication.errors import UNDECODABLE, AegisError, IncompatibleVersio
 _CHECKSUM_BYTES = 8
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
-Body = TypeVar("Body", bound=msgspec.Struct)
 
-
-class Envelope(msgspec.Struct, Generic[Body], frozen=True):
+class Envelope[Body: msgspec.Struct](msgspec.Struct, frozen=True):
     """A codec for one body type that reports all corruption with the exception class `corrupt`."""
 
     magic: bytes

@@ -4,7 +4,7 @@ import binascii
 import hashlib
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 import xxhash
@@ -13,7 +13,6 @@ from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidKey, UnknownHashFunction
 
 Key: TypeAlias = str | bytes
-Value = TypeVar("Value")
 
 POSITION_BITS = 64
 POSITION_COUNT = 1 << POSITION_BITS
@@ -27,6 +26,10 @@ class HashFunction(msgspec.Struct, frozen=True):
     digest: Callable[[bytes], int]
     # Optional: the same hash as eight big-endian bytes, which speeds up batch lookups.
     digest_bytes: Callable[[bytes], bytes] | None = None
+
+
+class _SavedHashFunction(HashFunction, frozen=True):
+    """The function of a decoded placement or strategy, which an earlier release may have accepted with any range."""
 
 
 def hash_function(choice: str | HashFunction, known: Iterable[HashFunction] = ()) -> HashFunction:
@@ -55,19 +58,32 @@ def _checked_hash_function(function: HashFunction) -> HashFunction:
     return function
 
 
-def warn_of_wrong_range(function: HashFunction) -> None:
-    """Warn if sample keys show that a custom hash function is signed, or narrower or wider than 64 bits."""
+def saved_hash_function(function: HashFunction) -> HashFunction:
+    """Return `function` for an object that is being decoded, whose keys must stay where they are."""
+    if function is HASH_FUNCTIONS.get(function.name):
+        return function
+    return _SavedHashFunction(function.name, function.digest, function.digest_bytes)
+
+
+def check_range(function: HashFunction, *, bits_min: int = POSITION_BITS) -> None:
+    """Raise UnknownHashFunction if sample keys show that a custom function is signed, too wide or too narrow.
+
+    Only warn of a saved function, and of a narrow one that has the `bits_min` with which the caller balances its keys.
+    """
     if function is HASH_FUNCTIONS.get(function.name):
         return
     try:
         positions = [int(function.digest(b"%x" % mix(index, 0))) for index in range(_SAMPLE_COUNT)]
     except Exception:  # it may accept only the keys of its program
         return
-    if min(positions) < 0 or max(positions).bit_length() != POSITION_BITS:
+    is_signed, bits = min(positions) < 0, max(positions).bit_length()
+    if is_signed or bits != POSITION_BITS:
         message = (
             f"hash function {function.name!r} doesn't spread its results over the unsigned 64-bit integers, so keys "
             f"may all land in one place: use one that does, such as {DEFAULT_HASH_FUNCTION!r}, which moves keys"
         )
+        if (is_signed or not bits_min <= bits <= POSITION_BITS) and not isinstance(function, _SavedHashFunction):
+            raise UnknownHashFunction(message)
         warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
@@ -94,11 +110,11 @@ def listed_keys(keys: Iterable[Key]) -> list[Key]:
     return list(several("keys", keys, InvalidKey))
 
 
-def map_keys(keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]:
+def map_keys[Value](keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]:
     """Apply `function` to each key's bytes. Fastest if the keys are all str or all bytes. Raises InvalidKey."""
     try:
         return list(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
-    except (TypeError, UnicodeEncodeError):
+    except TypeError, UnicodeEncodeError:
         encoded: Iterable[Any] = keys if set(map(type, keys)) == {bytes} else map(key_bytes, keys)
         return list(map(function, encoded))
 

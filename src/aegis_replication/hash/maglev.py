@@ -49,6 +49,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
     __slots__ = ("_table_size",)
 
     algorithm = "maglev"
+    _hash_bits_min = 63
     accepts_weights = True
 
     def __init__(

@@ -202,7 +202,7 @@ class Placement(Protocol):
         """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
 
     def diff(
-        self, other: "Placement", *, replicas: int = 1, spread: Sequence[str] = (), sample_count: int = 16_384
+        self, other: Placement, *, replicas: int = 1, spread: Sequence[str] = (), sample_count: int = 16_384
     ) -> MovementPlan:
         """Return the data movement needed to replace this placement with `other`."""
 

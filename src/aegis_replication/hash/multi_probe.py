@@ -33,6 +33,7 @@ class MultiProbeHash(PlacementBase[Points]):
     __slots__ = ("_probes",)
 
     algorithm = "multi_probe"
+    _hash_bits_min = 63
 
     def __init__(
         self,

@@ -98,7 +98,7 @@ class TimeStrategy(Strategy):
     def _bucket_bounds_us(self, number: int) -> tuple[int, int]:
         try:
             start, end = self._bucket_start_of(number), self._bucket_start_of(number + 1)
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             start, end = 0, 0
         if not (start < end and start <= _TIME_US_MAX and end > _TIME_US_MIN):
             raise InvalidCount(f"bucket {number} of unit {self.unit} lies outside the years 1 to 9999")

@@ -59,7 +59,7 @@ class PartitionKey:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, PartitionKey) and self.encoded == other.encoded
 
-    def __lt__(self, other: "PartitionKey") -> bool:
+    def __lt__(self, other: PartitionKey) -> bool:
         return self.encoded < other.encoded
 
     def __hash__(self) -> int:

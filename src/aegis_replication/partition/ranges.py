@@ -55,7 +55,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         found = token.encoded if isinstance(token, PartitionKey) else token
         return self.start <= found and (self.end is None or found < self.end)
 
-    def overlaps(self, other: "PartitionRange") -> bool:
+    def overlaps(self, other: PartitionRange) -> bool:
         """Return whether the ranges have a token in common."""
         return (other.end is None or self.start < other.end) and (self.end is None or other.start < self.end)
 
@@ -64,14 +64,14 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         """The width of the range in 8-byte token prefixes, out of 2**64. Proportional to its share of hashed keys."""
         return _token_prefix_as_int(self.end) - _token_prefix_as_int(self.start)
 
-    def split_at(self, token: bytes | PartitionKey) -> tuple["PartitionRange", "PartitionRange"]:
+    def split_at(self, token: bytes | PartitionKey) -> tuple[PartitionRange, PartitionRange]:
         """Return [start, token) and [token, end). Raises InvalidBoundary if either would be empty."""
         at = token.encoded if isinstance(token, PartitionKey) else token
         if at == self.start or not self.contains(at):
             raise InvalidBoundary(f"can't split {self} at {_shown(at)}: the token must be strictly inside the range")
         return PartitionRange(self.start, at), PartitionRange(at, self.end)
 
-    def split(self, count: int) -> tuple["PartitionRange", ...]:
+    def split(self, count: int) -> tuple[PartitionRange, ...]:
         """Return `count` ranges of equal size, to a precision of eight bytes after the bounds' common prefix.
 
         Raises InvalidCount, or InvalidBoundary if the range is too narrow.
@@ -86,7 +86,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
             raise InvalidBoundary(f"{self} is too narrow for {count} ranges")
         return tuple(PartitionRange(start, end) for start, end in zip(starts, ends))
 
-    def merge(self, other: "PartitionRange") -> "PartitionRange":
+    def merge(self, other: PartitionRange) -> PartitionRange:
         """Return the union of two ranges. Raises InvalidBoundary unless they are adjacent."""
         if self.end is not None and self.end == other.start:
             return PartitionRange(self.start, other.end)

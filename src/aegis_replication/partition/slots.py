@@ -94,7 +94,7 @@ def _slot_key_bytes(value: Any) -> bytes:
         raise _no_slot_error(value)
     try:
         return value.encode() if isinstance(value, str) else bytes(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _no_slot_error(value) from None
 
 

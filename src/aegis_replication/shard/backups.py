@@ -87,7 +87,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
     data: bytes
     checksum: int | None  # CRC-32 of the whole piece if it ends here
-    following: tuple["Chunk", ...] = ()  # further chunks in the same reply
+    following: tuple[Chunk, ...] = ()  # further chunks in the same reply
 
 
 decode_backup_request: Decoder[BackupRequest] = decoder_of(

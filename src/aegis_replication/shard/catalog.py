@@ -74,7 +74,7 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
         """Return the size above which one of so many shards splits. With `auto` it doubles every 16 shards."""
         return self.split_bytes << (shards // 16 if self.auto else 0)
 
-    def for_new_cluster(self) -> "Sharding":
+    def for_new_cluster(self) -> Sharding:
         """Return the settings for the first catalog of a cluster, which is adaptive unless `adaptive` is False."""
         return replace(self, adaptive=self.adaptive is not False)
 
@@ -140,7 +140,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         """Whether no move is under way."""
         return self.settled_version == self.version
 
-    def moved_to(self, voters: tuple[NodeId, ...], why: str) -> "Placement":
+    def moved_to(self, voters: tuple[NodeId, ...], why: str) -> Placement:
         """Return the placement with other wanted voters. Another order alone only names another leader."""
         shard = replace(self.shard, voters=voters)
         if set(voters) == set(self.shard.voters):
@@ -148,13 +148,13 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         holders = tuple(sorted({*self.holders, *voters}))
         return replace(self, shard=shard, holders=holders, version=self.version + 1, why=f"moves: {why}")
 
-    def settled_at(self, committed: EntryId) -> "Placement":
+    def settled_at(self, committed: EntryId) -> Placement:
         """Return the placement when the wanted voters are the only members at entry `committed`."""
         voters = tuple(sorted(self.shard.voters))
         settled = Placement(self.shard, voters, self.version, self.version, voters, committed)
         return replace(settled, why=self.why, split=self.split, merge=self.merge)
 
-    def split_at(self, at: bytes, new: GroupId) -> tuple["Placement", "Placement"]:
+    def split_at(self, at: bytes, new: GroupId) -> tuple[Placement, Placement]:
         """Return the placements of this shard and of the following shard `new` after a split at token `at`.
 
         `settled_voters` bootstrap the new shard. They were the members at the split, regardless of later moves.
@@ -169,7 +169,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
                 born = born.without_directory_of(node)
         return replace(self, shard=left, split=None, merge=None), born
 
-    def without_directory_of(self, node: NodeId) -> "Placement":
+    def without_directory_of(self, node: NodeId) -> Placement:
         """Return the placement when the holder `node` has a new data directory, which has forgotten its votes.
 
         A holder that was to give up its replica keeps it in the place of `node`: it may be the only copy.
@@ -220,11 +220,11 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
             return order.into
         return next((donor for donor, each in self.placements.items() if each.merge and each.merge.into == shard), 0)
 
-    def with_placement(self, placement: Placement) -> "Catalog":
+    def with_placement(self, placement: Placement) -> Catalog:
         """Return the catalog with one placement replaced."""
         return replace(self, placements=self.placements | {placement.shard.id: placement})
 
-    def merged(self, donor: GroupId, receiver: GroupId, generation: int) -> "Catalog":
+    def merged(self, donor: GroupId, receiver: GroupId, generation: int) -> Catalog:
         """Return the catalog after `receiver` has taken over the range of `donor`, and has begun `generation`."""
         placements = dict(self.placements)
         kept = placements[receiver]

@@ -38,7 +38,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
     generation: int = 1  # rises whenever the range changes
     voters: tuple[NodeId, ...] = ()  # the nodes that should hold it; the first of them should lead
 
-    def adjoins(self, other: "Shard") -> bool:
+    def adjoins(self, other: Shard) -> bool:
         """Return whether one of the two ranges begins where the other ends."""
         return self.end == other.start or other.end == self.start
 
@@ -101,8 +101,8 @@ class ShardMap:
 
     def shard_for_key(self, key: str | bytes) -> Shard:
         """Return the shard that holds the key."""
-        token = token_of(self.strategy, key if type(key) is bytes else key_bytes(key))
-        return self.shards[bisect_right(self._start_tokens, token) - 1]
+        shards, key = self.shards, key if type(key) is bytes else key_bytes(key)
+        return shards[bisect_right(self._start_tokens, token_of(self.strategy, key)) - 1 if len(shards) > 1 else 0]
 
     def shards_within(self, earlier: Shard) -> tuple[Shard, ...]:
         """Return the shards that hold the tokens of a shard of an earlier map. After a merge, they hold others too."""
@@ -151,7 +151,7 @@ class ShardMap:
 
     # --- newer maps ---
 
-    def with_newer(self, shards: Iterable[Shard]) -> "ShardMap":
+    def with_newer(self, shards: Iterable[Shard]) -> ShardMap:
         """Return a map in which these shards replace older shards with the same ids.
 
         A shard is ignored if its generation is lower than the known one. Raises InvalidBoundary if the result wouldn't

@@ -1,4 +1,4 @@
-"""Deterministic simulation: the production engine and log in one thread, on virtual time, with injected faults."""
+"""Deterministic simulation: the production core and log in one thread, on virtual time, with injected faults."""
 
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.leadership_transfer import RETRY_PAUSE_TIMEOUTS
 from aegis_replication._core.consensus.peer_info import IS_THREADED
+from aegis_replication._core.consensus.timeouts import RETRY_PAUSE_TIMEOUTS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.errors import InvariantBroken, OutcomeUnknown, Unavailable

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot
-from aegis_replication._core.consensus.replica_state import CONGESTED_TIMEOUT_MS
+from aegis_replication._core.consensus.timeouts import CONGESTED_TIMEOUT_MS
 from aegis_replication._core.protocol.wire import PeerMessage
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
@@ -157,7 +157,7 @@ class BandwidthRun(Run):
 
     def _has_reached(self, goals: dict[GroupId, LogIndex]) -> bool:
         """Return whether each replica of the late node has applied the entry that `goals` gives for its group."""
-        replicas = self.cluster.hosts[_LATE_NODE].engine.replicas
+        replicas = self.cluster.hosts[_LATE_NODE].groups.replicas
         return all(replica.applied >= goals[group] for group, replica in replicas.items())
 
     def _silence_leader(self) -> None:

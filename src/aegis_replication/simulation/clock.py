@@ -12,7 +12,7 @@ WALL_EPOCH_MS: Final = 1_700_000_000_000
 class NodeClock:
     """A node's monotonic clock, with its own offset and rate."""
 
-    def __init__(self, clock: "Clock", base_ms: float = 0.0, rate: float = 1.0) -> None:
+    def __init__(self, clock: Clock, base_ms: float = 0.0, rate: float = 1.0) -> None:
         self._clock = clock
         # Local milliseconds per virtual millisecond since `_rate_changed_ms`, when the clock read `_base_ms`.
         self.rate = rate
@@ -32,7 +32,7 @@ class NodeClock:
         return self._rate_changed_ms + (shown_ms - self._base_ms) / self.rate + 1e-6
 
 
-def drawn_clock(clock: "Clock", node: str, error: float) -> NodeClock:
+def drawn_clock(clock: Clock, node: str, error: float) -> NodeClock:
     """Return a clock for `node` with a random offset and a rate within `error` of 1."""
     random = clock.random(f"clock {node}")
     return NodeClock(clock, 1e6 * random.random(), 1.0 + error * random.uniform(-1.0, 1.0))

@@ -324,7 +324,7 @@ class Cluster:
         leading = [
             (host.replica(group).raft.term, name)
             for name, host in self.hosts.items()
-            if host.is_up and group in host.engine.replicas and host.replica(group).raft.is_leader
+            if host.is_up and group in host.groups.replicas and host.replica(group).raft.is_leader
         ]
         return max(leading)[1] if leading else None
 
@@ -360,7 +360,7 @@ class Cluster:
         """
         up = [host for host in self.hosts.values() if host.is_up]
         for host, other in permutations(up, 2):
-            if (guard := host.engine.bootstrap_guard) is not None and other.node in guard.missing_voters:
+            if (guard := host.groups.bootstrap_guard) is not None and other.node in guard.missing_voters:
                 self._are_connected(other, host)
 
     # --- time ---

@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId, NodeId
+from aegis_replication._core.assembly.options import ShardOptions
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
@@ -18,7 +19,6 @@ from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication._core.replica.events import PeerDisconnected
-from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.conversion import Conversion, settle_interrupted
 from aegis_replication.errors import InvariantBroken
@@ -79,12 +79,12 @@ class ConversionChecker(ShardInvariantChecker):
         """Check that no command follows the group's last entry, and that the first shard starts from its state."""
         if host.is_sharded:
             super().on_turn(host)
-            first = host.engine.replicas.get(FIRST_SHARD)
+            first = host.groups.replicas.get(FIRST_SHARD)
             if first and first.applied == self.last_entry.index and not host.disk.is_damaged:
                 self.machines[FIRST_SHARD].compare(host.node, first.applied, first.machine.digest())
             return
         InvariantChecker.on_turn(self, host)
-        log, members = host.engine.home.raft.log, host.engine.home.raft.configuration
+        log, members = host.groups.home.raft.log, host.groups.home.raft.configuration
         if not (last := members.sharded_at):
             return
         if any(entry.payload for entry in log.slice(max(last.index + 1, log.first), log.last_index + 1)):
@@ -103,7 +103,7 @@ class ConversionChecker(ShardInvariantChecker):
         last, node = self.last_entry, host.node
         if last == NOTHING or (meta.index > 1 and self._first_snapshots.setdefault(group, meta) != meta):
             raise InvariantBroken("first snapshots agree", f"{node} saves {meta} of group {group}; committed: {last}")
-        is_damaged = host.disk.is_damaged or host.engine.home.raft.repair.is_needed
+        is_damaged = host.disk.is_damaged or host.groups.home.raft.repair.is_needed
         is_held, is_saved = (self.durability.model_of(node, each).holds(last) for each in (DATA_GROUP, FIRST_SHARD))
         if is_held and not is_saved and not is_damaged:
             self._emptied.add(node)
@@ -112,9 +112,9 @@ class ConversionChecker(ShardInvariantChecker):
             raise InvariantBroken("committed is durable on a majority", f"only {sorted(holders)} keep entry {last}")
 
     def on_converted(self, host: Any) -> None:
-        """Note that a running node has replaced its engine, which ends its connections."""
+        """Note that a running node has replaced its groups, which ends its connections."""
         host.trace.note(host.node, "is sharded")
-        host.disk.faults["converted" if host.engine.home.raft.log.last == self.last_entry else "converted_empty"] += 1
+        host.disk.faults["converted" if host.groups.home.raft.log.last == self.last_entry else "converted_empty"] += 1
         for other in self.hosts.values():
             if other is not host:
                 other.queue_peer_event(PeerDisconnected(host.node))
@@ -135,25 +135,29 @@ class ConvertingHost(ShardedHost):
         super()._recover()
         work, clock = self.process.snapshot_work, self.process.loop.time
         self._conversion = Conversion(
-            self.engine, self.storage, work, on_converted=self._become_sharded, on_failed=_raise, clock=clock
+            self.groups, self.storage, work, on_converted=self._become_sharded, on_failed=_raise, clock=clock
         )
 
-    def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> Any:
+    def _make_groups(self, recovered: Mapping[GroupId, RecoveredGroup]) -> Any:
         self.is_sharded, self.settings.groups = self.storage.identity.is_sharded, (DATA_GROUP,)
-        self.options = ShardOptions(None, self.options.site)
-        return super()._make_engine(recovered) if self.is_sharded else Host._make_engine(self, recovered)
+        self.options = self._new_options()
+        return super()._make_groups(recovered) if self.is_sharded else Host._make_groups(self, recovered)
+
+    def _new_options(self) -> ShardOptions:
+        """Return the options of a node that bootstraps no shards."""
+        return ShardOptions(None, self.options.site)
 
     def on_turn_finished(self) -> None:
         """Start the conversion if it is due."""
-        if not self.is_sharded and (self.engine.home.raft.configuration.sharding or self.engine.sharded_peer):
+        if not self.is_sharded and (self.groups.home.raft.configuration.sharding or self.groups.sharded_peer):
             self._conversion.start()
 
     def _become_sharded(self, groups: Mapping[GroupId, RecoveredGroup]) -> None:
-        """Replace the engine, and end all connections with peers."""
-        self.engine, turn = self._make_engine(groups), self.process.turn
-        turn.replace_engine(self.engine, turn._host)
+        """Replace the groups, and end all connections with peers."""
+        self.groups, turn = self._make_groups(groups), self.process.turn
+        turn.replace_groups(self.groups, turn._host)
         self.connections, self.life = {}, self.life + 1
-        turn._host.set_peers(self.engine.peer_addresses)
+        turn._host.set_peers(self.groups.peer_addresses)
         self.watcher.on_converted(self)
         self.process.scheduler.schedule()
 

@@ -93,7 +93,7 @@ class DiskStoreRun(Run):
             with suppress(CorruptRecord):
                 engine.verify(engine.rotten_key)
         elif host.is_up and not any(
-            each.raft.repair.lacks_state or each.loading for each in host.engine.replicas.values()
+            each.raft.repair.lacks_state or each.loading for each in host.groups.replicas.values()
         ):
             engine.needs_repair = False
             return
@@ -119,7 +119,7 @@ class DiskStoreRun(Run):
         leader = next((host for host in hosts if host.leads and host.disk_state is not None), None)
         if leader is None:
             return
-        followers = {group: _followers(leader, group, hosts) for group in leader.engine.replicas}
+        followers = {group: _followers(leader, group, hosts) for group in leader.groups.replicas}
         self.cluster.faults["store_read_blocked"] += 1
         self.cluster.pause(leader.node)
         self.cluster.run(_LEADER_BLOCKED_MS)
@@ -140,8 +140,8 @@ class DiskStoreRun(Run):
 
 def _followers(leader: Host, group: GroupId, hosts: list[Host]) -> list[Raft]:
     """Return the other members of a group. Returns none unless all follow `leader`, and no transfer is in progress."""
-    own = leader.engine.replicas[group].raft
+    own = leader.groups.replicas[group].raft
     members = [host for host in hosts if host is not leader and host.node in own.configuration.members]
-    rafts = [host.engine.replicas[group].raft for host in members if group in host.engine.replicas]
+    rafts = [host.groups.replicas[group].raft for host in members if group in host.groups.replicas]
     is_stable = all(raft.leader == leader.node and raft.term == own.term for raft in rafts)
     return rafts if is_stable and own.is_leader and own.leadership_transfer is None else []

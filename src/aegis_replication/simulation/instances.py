@@ -197,7 +197,7 @@ class EffectRun(ReplicationRun):
         hosts = self.cluster.hosts
 
         def are_known() -> bool:
-            replicas = [each for host in hosts.values() if host.is_up for each in host.engine.replicas.values()]
+            replicas = [each for host in hosts.values() if host.is_up for each in host.groups.replicas.values()]
             return bool(replicas) and all(len(each.raft.configuration.incarnations) == len(hosts) for each in replicas)
 
         self.cluster.wait_until(are_known, "record of all members")

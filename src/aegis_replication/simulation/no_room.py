@@ -4,7 +4,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.engine.room import PLENTY_BYTES
+from aegis_replication._core.groups.room import PLENTY_BYTES
 from aegis_replication._core.replica.events import RoomMeasured
 from aegis_replication.errors import InvariantBroken, OutcomeUnknown
 from aegis_replication.shard.catalog import Sharding

@@ -34,7 +34,7 @@ class SimulatedEngine:
         self._items, self.damage = dict(self._flushed_items), None
         return has_lost
 
-    def copy(self) -> "SimulatedEngine":
+    def copy(self) -> SimulatedEngine:
         """Return an engine with the same durable contents."""
         twin = SimulatedEngine()
         twin._flushed_items = dict(self._flushed_items)

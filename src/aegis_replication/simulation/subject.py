@@ -48,7 +48,7 @@ class KeyValueSubject:
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         return KeyValueModel(sessions_max, idle_ms)
 
-    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> "Workload":
+    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
         if self._is_bank and not is_uniform:
             return BankWorkload(groups)
         return KeyValueWorkload(groups, key_count=4, skew=skew, is_uniform=is_uniform)
@@ -79,7 +79,7 @@ class UserSubject:
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         return UserModel(self.make_runner(), sessions_max, idle_ms)
 
-    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> "Workload":
+    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
         return UserWorkload(groups, skew, self.draw_request)
 
     def _make_request_generator(self) -> Callable[[Random], tuple[Any, bool]]:

@@ -117,9 +117,9 @@ class Client:
     nodes: list[NodeId]
     send: Callable[[str, str, bytes], None]
     journal: Journal
-    choose: Callable[["Client", Random], Ask] | None
+    choose: Callable[[Client, Random], Ask] | None
     on_called: Callable[[Pending], None]
-    on_answer: Callable[["Client", Pending, Any], None]
+    on_answer: Callable[[Client, Pending, Any], None]
     pause_ms: float = 30.0
     timeout_ms: float = 250.0
     depth: int = 1

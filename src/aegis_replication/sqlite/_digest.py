@@ -12,6 +12,7 @@ import msgspec
 from msgspec.msgpack import Ext
 from xxhash import xxh3_128
 
+from aegis_replication._base.sqlite_files import DECLARATION_TABLE
 from aegis_replication.sqlite._connection import GuardedConnection
 from aegis_replication.sqlite._statements import tokens_of
 from aegis_replication.sqlite._tables import quoted, rowid_name, stored_columns
@@ -22,8 +23,8 @@ _FETCHED_ROWS: Final = 16  # at once. Any of them may be large
 _KEY_BYTES_MAX: Final = 16 * 1024  # in a position
 
 _NAMES: Final = "select type, name from sqlite_schema where name not glob 'sqlite_*' order by 1, 2"
-_TABLES: Final = """select cast(name as blob), wr, type = 'shadow' and name glob '*_rowid' from pragma_table_list
-    where schema = 'main' and name >= ? and name not glob 'aegis_*'
+_TABLES: Final = f"""select cast(name as blob), wr, type = 'shadow' and name glob '*_rowid' from pragma_table_list
+    where schema = 'main' and name >= ? and (name not glob 'aegis_*' or name = '{DECLARATION_TABLE}')
     and (type = 'table' and (name not glob 'sqlite_*' or name = 'sqlite_sequence')
         or type = 'shadow' and (name glob '*_content' or name glob '*_rowid'))
     order by name"""

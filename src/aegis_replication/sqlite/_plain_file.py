@@ -15,18 +15,27 @@ from aegis_replication._base.sqlite_files import (
     reporting,
     sort_schema,
 )
+from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.errors import InvalidArgument, StorageError
 from aegis_replication.sqlite._connection import GuardedConnection
 from aegis_replication.sqlite._obstacles import find_obstacles
+from aegis_replication.sqlite._shards.declaration import Declaration
+from aegis_replication.sqlite._shards.faults import find_faults
 
 _LOCK_SECONDS: Final = 60  # for which another program may lock the file
 _PAGES_PER_STEP, _CHUNK_BYTES = 1024, 2**20
 _OBSTACLES_SHOWN: Final = 50
 _COPYING: Final = "copying the file, bytes"
+_CHECKING: Final = "checking the rules of shard_by"
 
 
 def adopt(
-    source: str, target: Path, schema: str, configure: Callable[[sqlite3.Connection], None], on_step: OnStep
+    source: str,
+    target: Path,
+    schema: str,
+    declaration: Declaration | None,
+    configure: Callable[[sqlite3.Connection], None],
+    on_step: OnStep,
 ) -> None:
     """Write an engine's file with the contents of `source`. The directory of `target` needs room for two copies.
 
@@ -38,7 +47,12 @@ def adopt(
         db = GuardedConnection(str(copy), configure, None, _LOCK_SECONDS)
         try:
             db.text_factory = lambda text: text.decode(errors="backslashreplace")
-            _refuse(source, find_obstacles(db, schema, configure, on_step))
+            obstacles = find_obstacles(db, schema, configure, on_step)
+            if declaration is not None:
+                obstacles += _broken_rules(
+                    db, declaration, ReplicaInfo(target.parent, "restore"), bool(obstacles), on_step
+                )
+            _refuse(source, obstacles)
             order = db.own(SCHEMA_ORDER)
             _rewrite(db, copy, target, on_step)
         finally:
@@ -47,6 +61,21 @@ def adopt(
         _add_own_tables(target, schema, order)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         raise StorageError(f"{source}: {error}. Nothing was restored: {_remedy(error)}") from None
+
+
+def _broken_rules(
+    db: GuardedConnection, declaration: Declaration, replica: ReplicaInfo, has_obstacles: bool, on_step: OnStep
+) -> list[str]:
+    """Return the faults of the file against `shard_by`. An obstacle, such as a missing function, can hide them."""
+    try:
+        with reporting(db, lambda: on_step(_CHECKING, 0, 1)):
+            return [f"shard_by: {fault}" for fault in find_faults(db, declaration, replica)]
+    except sqlite3.OperationalError as error:
+        if not (has_obstacles and error_code(error) == sqlite3.SQLITE_ERROR):
+            raise
+        return []
+    finally:
+        on_step(_CHECKING, 1, 1)
 
 
 def _remedy(error: Exception) -> str:

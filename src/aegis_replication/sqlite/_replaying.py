@@ -14,10 +14,18 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest
 
 from aegis_replication._base.divergence import Diverged
-from aegis_replication.sqlite._connection import ERRORS_OF_ALL_REPLICAS, MARK, GuardedConnection, is_in_transaction
+from aegis_replication.sqlite._connection import (
+    ERRORS_OF_ALL_REPLICAS,
+    MARK,
+    GuardedConnection,
+    is_in_transaction,
+    read_plainly,
+)
 from aegis_replication.sqlite._row_triggers import TRIGGER_PREFIX, RowTriggers
+from aegis_replication.sqlite._shards import declaration
 from aegis_replication.sqlite._statements import has_plain_adapters, parse, without_values
 from aegis_replication.sqlite._tape import ENTER, SUM_MASK, UNDO, Step, read_recording, read_steps, without_savepoints
+from aegis_replication.sqlite._wal_guard import guard_wal
 
 DEFINING_VERBS: Final = frozenset(("create", "alter"))
 """The statements after which a table may need new triggers. A dropped table takes its own along."""
@@ -36,10 +44,12 @@ _execute, _execute_many = sqlite3.Cursor.execute, sqlite3.Cursor.executemany
 class ReplayingConnection(GuardedConnection):
     """A GuardedConnection that can replay recordings."""
 
-    __slots__ = "_build", "_has_foreign_code", "_mark", "triggers"
+    __slots__ = "_build", "_has_foreign_code", "_mark", "has_replayed", "needs_wal_guard", "triggers"
 
     def __init__(self, *arguments: Any) -> None:
         self.triggers = RowTriggers(self)
+        self.needs_wal_guard = False  # whether the transaction is to be committed, and hasn't had `guard_wal`
+        self.has_replayed = False  # in this transaction
         self._mark = MARK  # of the statements that are being replayed
         self._has_foreign_code = has_plain_adapters()  # whether any write may run code that no fingerprint covers
         super().__init__(*arguments)
@@ -48,9 +58,11 @@ class ReplayingConnection(GuardedConnection):
         self._build = xxh3_64_intdigest(repr((source, self.own(_FEATURES), _platform())).encode())
 
     def _replace_functions(self, clock: Any) -> None:
-        """Also create the function that the triggers call."""
+        """Also create the functions that the triggers call."""
         super()._replace_functions(clock)
         self.create_function("aegis_row", -1, self.triggers.on_row)
+        self.create_function("aegis_placed_row", -1, self.triggers.on_placed_row)
+        self.create_function("aegis_given_id", 2, self.triggers.on_given_id)
 
     def create_collation(self, *arguments: Any) -> None:
         """Create a collation. All replicas then verify all recordings."""
@@ -76,6 +88,12 @@ class ReplayingConnection(GuardedConnection):
         if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER and self._dropped:
             return sqlite3.SQLITE_OK
         return super()._authorize(action, first, second, schema, trigger)
+
+    def expect_undo(self) -> None:
+        """Prepare for changes that a savepoint or a failing statement may undo, in a transaction that continues."""
+        if self.needs_wal_guard:
+            self.needs_wal_guard = False
+            guard_wal(self, has_written=self.has_replayed)
 
     def undo(self, savepoint: str) -> None:
         """Roll back to a savepoint."""
@@ -106,6 +124,19 @@ class ReplayingConnection(GuardedConnection):
         finally:
             self.own("pragma writable_schema = reset")  # this also reloads the schema
 
+    def _store_declaration(self, rows: list[Any]) -> None:
+        """Run the step `declaration.STORE`. The triggers follow it."""
+        self.has_changed_schema = True
+        for table in declaration.store(partial(read_plainly, self), rows):
+            self.triggers.drop(table)
+        if self.triggers.are_on:
+            self.triggers.create_missing()
+
+    def _mark_declaration(self, is_unchecked: bool) -> None:
+        """Run the step `declaration.SET_MARK`."""
+        self.has_changed_schema = True
+        declaration.set_mark(self.own, is_unchecked)
+
     # --- replaying ---
 
     def replay(self, changes: bytes) -> None:
@@ -126,7 +157,9 @@ class ReplayingConnection(GuardedConnection):
                 steps, bare_steps = [*read_steps(recorded, texts)], None
                 if header is not None and not triggers.has_virtual_tables:  # those write their buffers at savepoints
                     bare_steps = without_savepoints(steps)
-                self._is_bare = bare_steps is not None
+                if bare_steps is None and _may_undo(steps):
+                    self.expect_undo()
+                self._is_bare, self.has_replayed = bare_steps is not None, True
                 GuardedConnection.serve(self, self._replay_steps, steps if bare_steps is None else bare_steps)
         finally:
             self._mark, self._is_bare = MARK, False
@@ -157,16 +190,23 @@ class ReplayingConnection(GuardedConnection):
         mark = self._mark
         if leaders_code:  # a trigger's body can be why SQLite undoes the rows that a statement wrote before it failed
             self._mark = MARK
+            self.expect_undo()
         try:
             if self.has_changed_schema:
                 self._prepare_rollback(sql)
             if sql == EDIT_SCHEMA:
                 self._edit_schema(rows)
+            elif sql == declaration.STORE:
+                self._store_declaration(rows[0])
+            elif sql == declaration.SET_MARK:
+                self._mark_declaration(bool(rows[-1][0]))
             elif len(rows) > 1:
                 _execute_many(cursor, self._mark + sql, rows)
             elif not self._is_bare and parse(sql).verb in DEFINING_VERBS:
                 self._define(partial(_execute_marked, self._mark), cursor, sql, rows[0])
             elif _execute(cursor, self._mark + sql, rows[0]).description:  # its first step makes all changes
+                if leaders_code:  # see CHECKS_KEYS_LATE
+                    cursor.fetchall()
                 _execute(cursor, MARK)  # unread rows of RETURNING would prevent the next savepoint
         except sqlite3.Error as error:
             self._forget_failed_change()
@@ -175,11 +215,22 @@ class ReplayingConnection(GuardedConnection):
                 raise
             outcome = f"fails here ({_QUOTED.sub('?', str(error))})"
         self._mark = mark
-        # Since Python 3.12, an empty statement can raise the error of the one before it.
+        # An empty statement can raise the error of the one before it.
         if code != leaders_code and without_values(sql).strip("; \ufeff"):
             raise Diverged(f"a statement from the leader {outcome}: {without_values(sql):.200}")
         if code and not is_in_transaction(self):
             raise Diverged(f"a statement from the leader ends the transaction here: {without_values(sql):.200}")
+
+
+def _may_undo(steps: list[Step]) -> bool:
+    """Return whether a step may roll back changes. A session of SQLAlchemy that has only read rolls back none."""
+    previous = ""
+    for step in steps:
+        sql, _, code = step if type(step) is tuple else ("", None, step == UNDO)
+        if code or (parse(sql).verb == "rollback" and sql.replace("rollback to", "savepoint").strip(";") != previous):
+            return True
+        previous = sql
+    return False
 
 
 def _execute_marked(mark: str, cursor: sqlite3.Cursor, sql: str, values: Any) -> None:

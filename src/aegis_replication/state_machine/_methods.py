@@ -7,6 +7,7 @@ import copy
 import inspect
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
+from types import FunctionType
 from typing import Any, Final, get_type_hints
 
 import msgspec
@@ -89,7 +90,7 @@ class MethodRequests:
 
 def requests_of(member: object) -> MethodRequests | None:
     """Return the maker of a marked method's requests; None for any other object."""
-    found = getattr(member, "request", None) if inspect.isroutine(member) else None
+    found = getattr(member, "request", None) if type(member) is FunctionType or inspect.isroutine(member) else None
     return found if isinstance(found, MethodRequests) else None
 
 
@@ -106,7 +107,10 @@ def marked_methods(cls: type) -> dict[str, MethodRequests]:
 
 def arguments_of(request: msgspec.Struct) -> dict[str, Any]:
     """Return the arguments that the caller of a method has given."""
-    return {name: each for name, each in msgspec.structs.asdict(request).items() if each is not msgspec.UNSET}
+    arguments = msgspec.structs.asdict(request)
+    if not request.__struct_defaults__:  # so no argument can be omitted
+        return arguments
+    return {name: each for name, each in arguments.items() if each is not msgspec.UNSET}
 
 
 def as_handled(request: Any, kinds: Iterable[Any]) -> Any:

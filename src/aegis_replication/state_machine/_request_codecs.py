@@ -5,8 +5,12 @@ from functools import lru_cache, partial
 from typing import Any, Final, Union
 
 import msgspec
+from msgspec.inspect import AnyType
+from msgspec.msgpack import Ext
 
-from aegis_replication._values.models import as_model, pack_argument, pack_model, unpack_model
+from aegis_replication._base.typed_decoders import parts_of
+from aegis_replication._values.annotations import is_model
+from aegis_replication._values.models import MODEL_CODE, as_model, pack_argument, pack_model, unpack_model
 from aegis_replication._values.subclasses import subclass_check
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._requests import (
@@ -31,12 +35,17 @@ def encode_request(request: Any) -> bytes:
 
 def _request_encoder(kind: type) -> Callable[[Any], bytes]:
     """Return the function that encodes the requests of `kind`."""
-    encode = _encoder_with(models, pack_argument) if (models := _models_of_request(kind)) else encode_query
-    check = subclass_check(kind) if is_method_request(kind) else None
+    encode = _encoder_with(models, pack_argument, kind) if (models := _models_of_request(kind)) else encode_query
+    check = subclass_check(kind, is_exact=True)
     return partial(_checked, check, encode) if check else encode
 
 
 request_encoder: Callable[[type], Callable[[Any], bytes]] = lru_cache(maxsize=1024)(_request_encoder)
+
+
+def field_encoder(kind: type) -> Callable[[Any], bytes]:
+    """Return the function that encodes a single field of the requests of `kind`."""
+    return _encoder_with(models, pack_argument) if (models := _models_of_request(kind)) else encode_query
 
 
 def needs_recording(kind: type) -> bool:
@@ -50,10 +59,10 @@ def result_encoder(kind: type) -> Callable[[Any], Any] | None:
     That function raises TypeError or ValueError.
     """
     declared = result_type(kind)
-    check = subclass_check(declared) if is_method_request(kind) else None
+    check = subclass_check(declared)
     if not (models := models_in(declared)):
         return partial(_checked, check, lambda result: result) if check else None
-    encode = _encoder_with(models, pack_model)
+    encode = _encoder_with(models, pack_model, declared)
 
     def with_models(result: Any) -> msgspec.Raw:
         """Return the encoded result, with its declared models."""
@@ -78,6 +87,8 @@ def request_decoder(kinds: Collection[Any], *, in_session: bool = False) -> Call
     if not (methods := (*filter(is_method_request, kinds),)):
         return decode_first
     decode_call = decoder_for(Union[methods])  # noqa: UP007
+    if len(methods) == len(kinds):
+        return decode_call
 
     def decode(encoded: Any) -> Any:
         """Decode a request, and once more if it is a method's."""
@@ -116,12 +127,44 @@ def _checked(check: Callable[[Any], None], encode: Callable[[Any], Any], value: 
     return encode(value)
 
 
-def _encoder_with(models: frozenset[type], pack: Callable[[type, Any], Any]) -> Callable[[Any], bytes]:
-    """Return a function that encodes values with these models."""
-    return msgspec.msgpack.Encoder(enc_hook=partial(_as_sent, models, pack)).encode
+def _encoder_with(
+    models: frozenset[type], pack: Callable[[type, Any], Any], hint: Any = None
+) -> Callable[[Any], bytes]:
+    """Return a function that encodes values with these models. Given their type, it refuses one in place of `Any`."""
+    encode = msgspec.msgpack.Encoder(enc_hook=partial(_as_sent, models, pack)).encode
+    has_any = any(isinstance(each, AnyType) or getattr(each, "cls", None) is object for each in parts_of(hint))
+    return partial(_encode_with_any, encode, hint) if has_any else encode
+
+
+def _encode_with_any(encode: Callable[[Any], bytes], hint: Any, value: Any) -> bytes:
+    """Encode a value. Raises ValueError for a model whose place doesn't declare it, since it would arrive packed."""
+    encoded, packed = encode(value), list[Ext]()
+
+    def on_extension(code: int, data: memoryview) -> Ext:
+        """Note a packed model."""
+        extension = Ext(code, bytes(data))
+        if code == MODEL_CODE:
+            packed.append(extension)
+        return extension
+
+    def on_declared(kind: type, sent: Any) -> Any:
+        """Unpack a declared model."""
+        if is_model(kind) and packed and packed[-1] is sent:
+            packed.pop()
+        return unpack_model(kind, sent)
+
+    try:
+        msgspec.msgpack.decode(encoded, type=hint, dec_hook=on_declared, ext_hook=on_extension)
+    except UNDECODABLE:  # the receiver reports that
+        return encoded
+    if packed:
+        raise ValueError("a model of pydantic stands in a place of the type Any: declare its class there")
+    return encoded
 
 
 def _as_sent(models: frozenset[type], pack: Callable[[type, Any], Any], value: Any) -> Any:
     """Return a value that msgspec can't encode as one that it can. A model counts as its nearest declared class."""
-    declared = next((each for each in type(value).__mro__ if each in models), None)
-    return as_sendable(value) if declared is None else pack(declared, value)
+    for declared in type(value).__mro__:
+        if declared in models:
+            return pack(declared, value)
+    return as_sendable(value)

@@ -18,6 +18,7 @@ class SqlQuery(msgspec.Struct, frozen=True, array_like=True, tag="aegis sql"):
     """One statement that only reads. No class or method of an engine can have the tag as its name."""
 
     sql: str
+    awaits_pruning: bool = False  # instead of skipping the rows of a split's other half
 
 
 class SqlResult(msgspec.Struct, frozen=True, array_like=True):
@@ -27,5 +28,5 @@ class SqlResult(msgspec.Struct, frozen=True, array_like=True):
     rows: list[tuple[Any, ...]]
 
 
-SQL_PREFIX: Final = msgspec.msgpack.encode(SqlQuery(""))[:-1]
+SQL_PREFIX: Final = msgspec.msgpack.encode(SqlQuery(""))[:-2]
 """The bytes by which both the engine and the check of permissions recognize the query."""

@@ -48,7 +48,7 @@ _REPLACEMENT_ADVICE = {
 }
 
 
-def _refusing_constructor(command_type: CommandType, feature: str) -> "staticmethod[..., NoReturn]":
+def _refusing_constructor(command_type: CommandType, feature: str) -> staticmethod[..., NoReturn]:
     """Return the constructor of a kind of command that isn't offered. Its docstring names the missing `feature`."""
 
     def _refuse(*_: Any, **__: Any) -> NoReturn:
@@ -75,27 +75,27 @@ class Command(msgspec.Struct, frozen=True):
     # --- constructors ---
 
     @classmethod
-    def get(cls, key: str) -> "Command":
+    def get(cls, key: str) -> Command:
         """Read `key`."""
         return cls(CommandType.GET, key)
 
     @classmethod
-    def set(cls, key: str, value: bytes) -> "Command":
+    def set(cls, key: str, value: bytes) -> Command:
         """Set `key` to `value`."""
         return cls(CommandType.SET, key, value)
 
     @classmethod
-    def delete(cls, key: str) -> "Command":
+    def delete(cls, key: str) -> Command:
         """Remove `key`."""
         return cls(CommandType.DELETE, key)
 
     @classmethod
-    def compare_and_swap(cls, key: str, expected: str | None, value: bytes) -> "Command":
+    def compare_and_swap(cls, key: str, expected: str | None, value: bytes) -> Command:
         """Set `key` if it holds `expected` (None: if it is absent)."""
         return cls(CommandType.COMPARE_AND_SWAP, key, value, {} if expected is None else {EXPECTED: expected})
 
     @classmethod
-    def increment(cls, key: str) -> "Command":
+    def increment(cls, key: str) -> Command:
         """Add 1 to the decimal number in `key` (absent: 0)."""
         return cls(CommandType.INCREMENT, key)
 
@@ -137,7 +137,7 @@ class Command(msgspec.Struct, frozen=True):
         return msgspec.json.encode(self)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "Command":
+    def from_bytes(cls, data: bytes) -> Command:
         """Return the command that `to_bytes` wrote. Raises InvalidCommand for other bytes."""
         try:
             return msgspec.json.decode(data, type=cls)
@@ -153,7 +153,7 @@ class CommandResult(msgspec.Struct, frozen=True):
     error: str | None = None
 
     @classmethod
-    def of(cls, command: Command, result: Any) -> "CommandResult":
+    def of(cls, command: Command, result: Any) -> CommandResult:
         """Build a result from the machine's answer to `command.native()`, or from its error."""
         if isinstance(result, AegisError):
             return cls(False, error=str(result))

@@ -91,7 +91,7 @@ class DurableSessionMachine(SessionMachine):
         self._is_open = True
         try:
             term, index = position
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument(
                 f"`open` of the {self.inner.kind} machine returned {position!r:.80}: return the stored term and index, "
                 "or (0, 0) for a new state"
@@ -170,7 +170,8 @@ class DurableSessionMachine(SessionMachine):
 
     def checkpoint(self) -> Iterator[bytes]:
         """Return the pieces of a snapshot that only refers to the machine's storage, as of the last `sync`."""
-        return iter([checkpoint_head(self.inner.kind)])
+        more = getattr(self.inner, "checkpoint_pieces", list)  # see `OwnMachine`
+        return iter([checkpoint_head(self.inner.kind), *more()])
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""

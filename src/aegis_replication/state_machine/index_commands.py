@@ -1,7 +1,7 @@
 """The operations by which a group learns of an index, and of the writes that maintain or bypass it.
 
 `_keys.indexes.marks` holds their state. docs/internals/why-it-is-safe.md describes the protocol, and
-docs/data-files.md the keys.
+docs/internals/data-files.md the keys.
 """
 
 import re

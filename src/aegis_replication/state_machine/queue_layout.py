@@ -47,7 +47,7 @@ class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return whether a worker would have recorded the start of `last_attempt` with an extension, and none has."""
         return self.follows_lapse(last_attempt) and self.claimed_attempt < last_attempt
 
-    def bare(self) -> "Body":
+    def bare(self) -> Body:
         """Return the body as it was put, for a job that is too large for anything else."""
         return Body(self.id, self.data, self.is_unique)
 

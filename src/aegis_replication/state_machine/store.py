@@ -135,10 +135,10 @@ class OrderedStore(Protocol):
 
     # --- further stores of the same machine ---
 
-    def open_sibling(self) -> "OrderedStore":
+    def open_sibling(self) -> OrderedStore:
         """Return a further empty store of the same kind, which takes part in the checkpoints of this one."""
 
-    def keep_siblings(self, kept: Collection["OrderedStore"]) -> None:
+    def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
         """Release all siblings except `kept`. Each checkpoint must freeze all siblings that remain."""
 
     # --- freeing memory, which would delay heartbeats if done at once ---

@@ -1,6 +1,6 @@
 """A node's data on disk: one log for all its groups, snapshots, and the identity of its directory.
 
-docs/data-files.md describes the formats. All system calls go through `files`, which the simulator replaces.
+docs/internals/data-files.md describes the formats. All system calls go through `files`, which the simulator replaces.
 
 Reading order:
 

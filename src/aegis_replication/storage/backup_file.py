@@ -1,4 +1,4 @@
-"""The file of a backup: a description, then a snapshot's file for each group. docs/data-files.md has its format.
+"""The file of a backup: a description, then a snapshot's file for each group. See docs/internals/data-files.md.
 
 Format 1 holds the only group of a cluster. Format 2 holds a catalog and its shards, each after its length.
 Format 3 is like format 2, with or without shards, and ends with a snapshot of the CRDT objects.
@@ -264,7 +264,7 @@ class BackupReader:
         self._closing.close()
         self._handle = -1
 
-    def __enter__(self) -> "BackupReader":
+    def __enter__(self) -> BackupReader:
         return self
 
     def __exit__(self, *_: object) -> None:

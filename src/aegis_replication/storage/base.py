@@ -42,11 +42,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         """Whether the directory belongs to a node of a sharded cluster."""
         return self.format_version == FORMAT_SHARDED or self.was_sharded
 
-    def with_objects(self) -> "Identity":
+    def with_objects(self) -> Identity:
         """Return the identity in the format that may hold objects, which releases without objects refuse to open."""
         return msgspec.structs.replace(self, format_version=FORMAT_OBJECTS, was_sharded=self.is_sharded)
 
-    def with_shards(self) -> "Identity":
+    def with_shards(self) -> Identity:
         """Return the identity after the directory's conversion to shards."""
         has_objects = self.format_version >= FORMAT_OBJECTS
         return msgspec.structs.replace(
@@ -62,7 +62,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         """Whether a recovery has renewed this directory, and the `incarnations` in its log are still the old ones."""
         return bool(self.first_incarnation) and incarnations.get(self.node, self.incarnation) != self.incarnation
 
-    def with_new_incarnation(self, incarnation: int) -> "Identity":
+    def with_new_incarnation(self, incarnation: int) -> Identity:
         """Return the identity with a new incarnation, so that former peers treat the node as a different one.
 
         The log keeps the first incarnation. A release that doesn't know that field would attribute the log to another

@@ -14,20 +14,19 @@ What survives a power cut:
 Every call raises OSError if the system refuses it. After a refused write or sync nothing is known of the bytes.
 """
 
+import builtins
 import contextlib
 import errno
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, Literal, Protocol, TypeAlias, TypeVar
+from typing import Final, Literal, Protocol, TypeAlias
 
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 from aegis_replication._base.system import files as system
 from aegis_replication._base.system.owners import is_root
 from aegis_replication._base.system.private_files import make_private_directory
 from aegis_replication.storage.held_directory import HeldDirectory, PinnedDirectory
-
-T = TypeVar("T")
 
 Mode: TypeAlias = Literal["read", "write", "create"]
 
@@ -45,7 +44,7 @@ class Files(Protocol):
     def make_directory(self, path: str) -> None:
         """Make one directory (0700) unless it exists. Its parent must exist."""
 
-    def list(self, path: str) -> list[str]:
+    def list(self, path: str) -> builtins.list[str]:
         """Return the names in a directory, sorted. Raises FileNotFoundError if there is no such directory."""
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
@@ -146,7 +145,7 @@ class RealFiles:
         with contextlib.suppress(FileExistsError), self._located(path, is_changed=True) as (directory, name):
             make_private_directory(name, directory)
 
-    def list(self, path: str) -> list[str]:
+    def list(self, path: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         with self._located(path, is_entered=True) as (directory, name):
             listed = name if directory is None else _open(name, _DIRECTORY_FLAGS, self._spare_handles, directory)
@@ -410,7 +409,7 @@ def _avoid_standard_numbers(handle: int, spares: list[int]) -> int:
         os.close(handle)
 
 
-def _retry_with_spare_handles(spares: list[int], call: Callable[[], T]) -> T:
+def _retry_with_spare_handles[T](spares: list[int], call: Callable[[], T]) -> T:
     """Return what `call` returns. As long as it finds no free handle, close one of `spares` and call it again."""
     while True:
         try:

@@ -86,7 +86,7 @@ class Inspection:
         self._segments = SegmentFiles(self._files, f"{self.path}/{LOG_NAME}", identity, SEGMENT_BYTES)
         self._snapshots = FileSnapshots(self._files, f"{self.path}/{SNAPSHOTS_NAME}")
 
-    def __enter__(self) -> "Inspection":
+    def __enter__(self) -> Inspection:
         return self
 
     def __exit__(self, *_: object) -> None:

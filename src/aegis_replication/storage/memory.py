@@ -1,5 +1,6 @@
 """A node's storage in memory: for tests, and for embedded databases whose data may end with the process."""
 
+import builtins
 import errno
 import os
 from collections.abc import Sequence
@@ -137,7 +138,7 @@ class MemoryFiles:
         """Note that the directory exists."""
         self._directories.add(path)
 
-    def list(self, path: str) -> list[str]:
+    def list(self, path: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         if path not in self._directories:
             raise _file_not_found_error(path)

@@ -24,7 +24,7 @@ def copy_name(group: int | str, exists: Callable[[str], bool]) -> str:
 
 def write_copy(
     files: Files, directory: str, head: BackupHead, meta: SnapshotMeta, pieces: Iterable[bytes]
-) -> Generator[Callable[[], object] | None, None, None]:
+) -> Generator[Callable[[], object] | None]:
     """Write a state as a backup, with one step for each piece. Raises DiskFailed.
 
     A step yields None, or work that waits for the disk and must be done before the next step.

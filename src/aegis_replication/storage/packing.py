@@ -1,4 +1,4 @@
-"""The format of an engine's files in a snapshot: a listing, and then their contents. See docs/data-files.md."""
+"""The format of an engine's files in a snapshot: a listing, then their contents. See docs/internals/data-files.md."""
 
 import os
 import stat

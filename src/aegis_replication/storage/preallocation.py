@@ -73,8 +73,9 @@ class Preallocation:
         for write in writes:
             if write.snapshot is not None:
                 sizes.append(_METADATA_RECORD_BYTES_MAX + len(write.snapshot.configuration))
-            entries = write.entries + write.repairs
-            sizes += [_METADATA_RECORD_BYTES_MAX, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
+            sizes.append(_METADATA_RECORD_BYTES_MAX)
+            for entry in write.entries + write.repairs:  # a comprehension would cost each entry a call
+                sizes.append(len(entry.frame) + RECORD_OVERHEAD_BYTES)
         if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
             return
         capacity = entry_bytes_max(self._segments.segment_bytes)

@@ -1,4 +1,4 @@
-"""The log's files, called segments: making, naming, opening and freeing them. docs/data-files.md has their header.
+"""The log's files, called segments: making, naming, opening and freeing them. See docs/internals/data-files.md.
 
 A segment's size never changes, and its blocks are written before they are used. So a flush has no metadata to write.
 
@@ -165,12 +165,15 @@ class SegmentFiles:
     def remove_unused(self) -> bool:
         """Remove segments without a record, which a crash can leave. Returns whether that leaves no file of a log."""
         for segment in self.find():
-            with opened(self._files, self.path_of(segment), "read") as handle:
-                written = self._files.pread(handle, SEGMENT_BYTES_MIN, RECORDS_START).strip(b"\0")
-            if written:
+            if self.has_record(segment):
                 return False
             self._files.unlink(self.path_of(segment))
         return not self._free_files
+
+    def has_record(self, segment: int) -> bool:
+        """Return whether anything was written to a segment after its header."""
+        with opened(self._files, self.path_of(segment), "read") as handle:
+            return bool(self._files.pread(handle, SEGMENT_BYTES_MIN, RECORDS_START).strip(b"\0"))
 
     def load(self, segment: int, *, read_only: bool = False) -> bytes:
         """Return the content of a segment, with its header checked.

@@ -1,4 +1,4 @@
-"""The format of a snapshot file: the layouts of its parts, and its head. docs/data-files.md has the table."""
+"""The format of a snapshot file: the layouts of its parts, and its head. docs/internals/data-files.md has the table."""
 
 from struct import Struct as Layout
 from typing import Final

@@ -4,8 +4,8 @@
 * `.tmp` is being written. A start removes it.
 * `.part` is being received from a leader (`storage.snapshot_receiving`).
 
-A file says nothing of the node that wrote it, so the same bytes can be sent to a peer. docs/data-files.md has its
-format.
+A file says nothing of the node that wrote it, so the same bytes can be sent to a peer. docs/internals/data-files.md
+has its format.
 """
 
 import contextlib
@@ -226,7 +226,7 @@ class FileSnapshots:
 
     def keep(
         self, node: NodeId, group: GroupId, meta: SnapshotMeta, pieces: Iterable[bytes]
-    ) -> Generator[Callable[[], object] | None, None, None]:
+    ) -> Generator[Callable[[], object] | None]:
         """Return the steps that write a state as a backup for the operator; see `outvoted.write_copy`."""
         head = BackupHead(self.cluster, node, group, *meta.id, meta.stamp >> 16, 0, __version__)
         return write_copy(self._files, self.path, head, meta, pieces)

@@ -6,14 +6,14 @@ work of `__exit__`. An exception there leaves the resource held until the client
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from aegis_replication._base.loop_thread import LoopThread
 
-T = TypeVar("T")
 
-
-def enter_block(thread: LoopThread, acquire: Callable[[], Awaitable[T]], release: Callable[[], Awaitable[None]]) -> T:
+def enter_block[T](
+    thread: LoopThread, acquire: Callable[[], Awaitable[T]], release: Callable[[], Awaitable[None]]
+) -> T:
     """Return the result of `acquire`. If the caller is interrupted although that succeeds, call `release`."""
     entering: asyncio.Task[Any] | None = None
     is_entered = False

@@ -4,9 +4,7 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Generic, TypeAlias, Unpack, overload
-
-from typing_extensions import TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar, Unpack, overload
 
 from aegis_replication._base.options import ObjectOptions
 from aegis_replication.crdt import (

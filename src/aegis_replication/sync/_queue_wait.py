@@ -2,15 +2,13 @@
 
 import threading
 from collections.abc import Sequence
-from typing import Generic
 
-from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.queues import wait
 from aegis_replication.sync._twin import Twin
 from aegis_replication.sync.queues import Job, Queue
 
 
-class QueueWait(Twin[wait.QueueWait[T]], Generic[T]):
+class QueueWait[T](Twin[wait.QueueWait[T]]):
     """Hands one worker the jobs of several queues of a client. Queues that have jobs take turns."""
 
     def __init__(self, queues: Sequence[Queue[T]]) -> None:

@@ -1,12 +1,10 @@
 """Starting a blocking database or cluster: at its first call, or at the entry of its block."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread, background_thread
 from aegis_replication.errors import AegisError
-
-T = TypeVar("T")
 
 
 class Startable(Protocol):
@@ -44,11 +42,11 @@ class StartingThread(BackgroundThreadProxy):
         self._start, self._is_shared = start, is_shared
         self._home: LoopThread | None = None  # the thread on which the database has started
 
-    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Start the database if necessary, and run `work` as `LoopThread.call` does."""
         return (self._home or self._start_before(work)).call(work, cancels)
 
-    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+    def call_short[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Start the database if necessary, and run `work` as `LoopThread.call_short` does."""
         return (self._home or self._start_before(work)).call_short(work)
 

@@ -1,11 +1,9 @@
 """The bases of the blocking classes, and the helpers with which they call their async twins."""
 
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication.errors import InvalidArgument
-
-Inner = TypeVar("Inner")
 
 
 class GeneratedTwin:
@@ -22,7 +20,7 @@ class GeneratedTwin:
         return self
 
 
-class Twin(Generic[Inner]):
+class Twin[Inner]:
     """The blocking form of an async object."""
 
     def __init__(self, inner: Inner, thread: LoopThread) -> None:

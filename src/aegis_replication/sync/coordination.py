@@ -16,7 +16,7 @@ from aegis_replication.sync.watch import Mirror, Watch
 class CoordinationClient(GeneratedTwin):
     """The part of Client that watches keys, lets them expire, and holds locks."""
 
-    _inner: calls.CoordinationClient
+    _inner: "calls.CoordinationClient"
 
     def watch(
         self,

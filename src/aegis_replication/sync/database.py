@@ -27,10 +27,10 @@ class Database(Client):
     immediately, and so does leaving the `with` block.
     """
 
-    _inner: opening.Database
+    _inner: "opening.Database"
 
     @property
-    def node(self) -> "server.Node":
+    def node(self) -> server.Node:
         """The embedded node, as in `db.node.is_leader`. Treat it as read-only."""
         return self._thread.call_function(lambda: self._inner.node)
 
@@ -39,7 +39,7 @@ class Database(Client):
         """The "host:port" of the node's HTTP port for probes and metrics; "" unless `http` was given."""
         return self._thread.call_function(lambda: self._inner.http_address)
 
-    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT, shards: bool = False) -> "server.EventStream":
+    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT, shards: bool = False) -> server.EventStream:
         """Return an iterator over the node's future events, which are defined in aegis_replication.events.
 
             for event in db.events():
@@ -84,7 +84,7 @@ def open(
     path: str | os.PathLike[str] | None = None,
     *,
     shared: bool = False,
-    config: "server.ConfigLike" = None,
+    config: server.ConfigLike = None,
     node_id: int | str | None = None,
     peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
     listen: str = "",
@@ -93,8 +93,8 @@ def open(
     peer_advertise: str = "",
     http: str = "",
     cluster: str | None = None,
-    state_machine: "server.MachineLike" = None,
-    store: "server.StoreKind" = "auto",
+    state_machine: server.MachineLike = None,
+    store: server.StoreKind = "auto",
     machines: Iterable[type[StateMachine]] = (),
     own_thread: bool = False,
     transport: TransportKind | None = None,
@@ -103,14 +103,14 @@ def open(
     insecure: bool = False,
     join: str | Iterable[str] = (),
     joins: bool = False,
-    shards: "server.ShardCount | Sharding | None" = None,
+    shards: server.ShardCount | Sharding | None = None,
     host: str = "",
     zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
     consistency_level: DefaultLevel | None = None,
     value_bytes: int | None = None,
     memory_bytes: int | None = None,
-    **raft: "Unpack[server.RaftOptions]",
+    **raft: Unpack[server.RaftOptions],
 ) -> Database:
     """Return an embedded database: a node that runs in this process, and a client that is connected to it.
 
@@ -166,6 +166,7 @@ def open(
       all nodes.
     * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
       `PerReplica(factory)`. Only the last two can have `shards`, which split only if the engine is `Splittable`.
+      With `shard_by`, the `shards` of a new database default to "auto".
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
     * `own_thread=True`: run the node on an event loop in a separate thread. Otherwise, blocking your loop for longer

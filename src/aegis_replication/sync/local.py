@@ -47,6 +47,7 @@ class LocalCluster(GeneratedTwin):
       all nodes.
     * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
       `PerReplica(factory)`. Only the last two can have `shards`, which split only if the engine is `Splittable`.
+      With `shard_by`, the `shards` of a new cluster default to "auto".
     * `shards`: spread the keys over this many Raft groups, or pass "auto" or `Sharding(...)`. The nodes are on the
       hosts h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
@@ -56,7 +57,7 @@ class LocalCluster(GeneratedTwin):
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
     """
 
-    _inner: local.LocalCluster
+    _inner: "local.LocalCluster"
 
     def __init__(
         self,
@@ -184,7 +185,8 @@ def restore(
 
     An ordinary SQLite file needs its `SQLiteEngine` as `state_machine`, and room for two copies in TMPDIR. It is only
     read, and its tables take the place of those that `schema` would make. Raises InvalidArgument, with a note for each
-    broken foreign key and each feature that the engine refuses. A backup needs no `state_machine`.
+    broken foreign key and each feature that the engine refuses. With `shard_by`, the file must also follow its rules,
+    and `shards` defaults to "auto". A backup needs no `state_machine`.
 
     `on_progress` is called from another thread, with the work done and the total of each step.
 

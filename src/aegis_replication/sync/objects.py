@@ -1,18 +1,16 @@
 """The CRDT objects and the replicated classes of a cluster for blocking programs."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, cast, overload  # noqa: TID251  # objects are imported at first use
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import ObjectLevel
-from aegis_replication._client.classes.proxies import M
+from aegis_replication._classes.api import StateMachine
 from aegis_replication.sync._object_methods import K_co, Kind, ObjectMethods
 from aegis_replication.sync._twin import Twin
 
 if TYPE_CHECKING:
     from aegis_replication._client.objects import handle
-
-V = TypeVar("V")
 
 
 class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
@@ -26,14 +24,14 @@ class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
         self.name = inner.name
 
     @overload
-    def at(self, key: Any, kind: type[Kind]) -> "ObjectHandle[Kind]": ...
+    def at(self, key: Any, kind: type[Kind]) -> ObjectHandle[Kind]: ...
     @overload
-    def at(self, key: Any, kind: str) -> "ObjectHandle[Any]": ...
-    def at(self, key: Any, kind: type | str) -> "ObjectHandle[Any]":
+    def at(self, key: Any, kind: str) -> ObjectHandle[Any]: ...
+    def at(self, key: Any, kind: type | str) -> ObjectHandle[Any]:
         """Return the handle of the object of type `kind` under `key` of this ORMap."""
         return self.around(self._inner.at(key, kind), self._thread)
 
-    def value(
+    def value[V](
         self: "ObjectHandle[handle.HasValue[V]]",
         *,
         consistency: ObjectLevel | None = None,
@@ -58,7 +56,7 @@ class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
         """Delete the object, if it exists. A concurrent update survives."""
         self._thread.call(self._inner.delete_object(consistency=consistency, timeout=timeout))
 
-    def changes(self: "ObjectHandle[handle.HasValue[V]]", *, timeout: float | None = None) -> Iterator[V]:
+    def changes[V](self: "ObjectHandle[handle.HasValue[V]]", *, timeout: float | None = None) -> Iterator[V]:
         """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest."""
         values = self._inner.changes(timeout=timeout)
 
@@ -80,7 +78,7 @@ class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
         return repr(self._inner)
 
 
-class MachineProxy(Twin[Any], Generic[M]):
+class MachineProxy[M: StateMachine](Twin[Any]):
     """The commands and queries of a replicated class as blocking methods. `Client.machine` makes one.
 
     Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
@@ -100,5 +98,5 @@ class MachineProxy(Twin[Any], Generic[M]):
         return dir(self._inner)
 
 
-class InstanceProxy(MachineProxy[M]):
+class InstanceProxy[M: StateMachine](MachineProxy[M]):
     """The commands and queries of one instance as blocking methods. `Client.instance` makes one."""

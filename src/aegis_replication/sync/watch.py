@@ -6,7 +6,7 @@ from typing import Any, Self
 from aegis_replication._base.clock import system_time
 from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.coordination import mirror, watch
-from aegis_replication._core.coordination.client.feed import Change
+from aegis_replication._core.coordination.feed import Change
 from aegis_replication.sync._blocks import enter_block
 from aegis_replication.sync._twin import Twin
 

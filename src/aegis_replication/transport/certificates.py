@@ -221,7 +221,7 @@ def _read_existing_certificate(path: Path) -> x509.Certificate | None:
     """Return the certificate at `path`; None if there is none that can be read."""
     try:
         return x509.load_pem_x509_certificate(read_pem(path, "cert"))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return None
 
 

@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Retryable
 from aegis_replication.transport import kinds
 from aegis_replication.transport.addresses import parse_address
-from aegis_replication.transport.kinds import OnlyTcp, P, TransportKind
+from aegis_replication.transport.kinds import OnlyTcp, TransportKind
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import open_connection
@@ -24,11 +24,10 @@ class Closable(Protocol):
         """End the connection."""
 
 
-T = TypeVar("T", bound=Closable)
-Connect = Callable[[str, int], Awaitable[T]]
+type Connect[T: Closable] = Callable[[str, int], Awaitable[T]]
 
 
-async def dial(text: str, connect: Connect[T], *, what: str, last: Sequence[str] = ()) -> T:
+async def dial[T: Closable](text: str, connect: Connect[T], *, what: str, last: Sequence[str] = ()) -> T:
     """Return the first connection that `connect(address, port)` makes to one of the addresses behind `text`.
 
     The addresses in `last` are tried after the others, in that order. Raises ConfigError when `text` isn't "host:port"
@@ -40,7 +39,7 @@ async def dial(text: str, connect: Connect[T], *, what: str, last: Sequence[str]
     return await first_connected(found, port, connect)
 
 
-async def connect_by(
+async def connect_by[P: asyncio.Protocol](
     kind: TransportKind,
     factory: Callable[[], P],
     address: str,
@@ -57,7 +56,9 @@ async def connect_by(
     return await open_by(kind, connect, factory, address)
 
 
-async def open_by(kind: TransportKind, connect: kinds.Connect, factory: Callable[[], P], address: str) -> P:
+async def open_by[P: asyncio.Protocol](
+    kind: TransportKind, connect: kinds.Connect, factory: Callable[[], P], address: str
+) -> P:
     """Return a protocol of `factory` on the byte stream that `connect` opens to `address`, or on gRPC within that."""
     if kind != "tcp":
         from aegis_replication.transport.grpc.dialing import open_stream
@@ -79,7 +80,7 @@ def no_answer(text: str, seconds: float) -> str:
     return f"no answer within {seconds:g} s"
 
 
-async def first_connected(addresses: Sequence[str], port: int, connect: Connect[T]) -> T:
+async def first_connected[T: Closable](addresses: Sequence[str], port: int, connect: Connect[T]) -> T:
     """Return the first connection that is made. The other attempts are given up, and their connections closed."""
     if len(addresses) == 1:
         return await connect(addresses[0], port)
@@ -111,7 +112,7 @@ async def first_connected(addresses: Sequence[str], port: int, connect: Connect[
     return winner
 
 
-def _close_late_connection(attempt: "asyncio.Task[T]") -> None:
+def _close_late_connection[T: Closable](attempt: asyncio.Task[T]) -> None:
     """Close a connection that was made at the moment when its attempt was given up."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

@@ -6,7 +6,7 @@ Nothing here imports gRPC before it is asked for.
 import asyncio
 import importlib.util
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, TypeAlias, get_args
 from weakref import WeakKeyDictionary
 
 from aegis_replication._base.system import IS_LINUX
@@ -29,11 +29,10 @@ ONLY_GRPC: Final = 'the node speaks gRPC, not TCP: connect with grpc://, or star
 _SETTINGS, _GOAWAY = 4, 7  # types of HTTP/2 frames
 _PROTOCOL_ERROR: Final = 1
 
-P = TypeVar("P", bound=asyncio.Protocol)
 Connect: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Makes one connection, with or without TLS, for the protocol that the given factory makes; returns the protocol."""
 
-closing_streams: "WeakKeyDictionary[asyncio.AbstractEventLoop, set[asyncio.Task[None]]]" = WeakKeyDictionary()
+closing_streams: WeakKeyDictionary[asyncio.AbstractEventLoop, set[asyncio.Task[None]]] = WeakKeyDictionary()
 """By event loop, the tasks of dialed gRPC streams that were closed and haven't ended yet."""
 
 

@@ -40,7 +40,7 @@ class LargeRequests:
         self._turn_bytes = 0  # read of large requests since the last rest
         self._keepalive_timer: asyncio.TimerHandle | None = None
 
-    def begin(self, share: "ClientShare", size: int) -> bool:
+    def begin(self, share: ClientShare, size: int) -> bool:
         """Count a request of `size` bytes and return True if it may be read now. Else `share.on_turn` is called later.
 
         One request may always be read, however large it is. A `size` of 0 waits for what was read already.
@@ -60,7 +60,7 @@ class LargeRequests:
             self.under_way += size
             share.on_turn(size)
 
-    def remove_waiter(self, share: "ClientShare") -> None:
+    def remove_waiter(self, share: ClientShare) -> None:
         """Forget a connection that waits and has ended."""
         self._queue = deque(each for each in self._queue if each[0] is not share)
         self.count(0)
@@ -87,7 +87,7 @@ class LargeRequests:
         for share in self.arriving:
             share.connection.update_backpressure()
 
-    def send_keepalives_to(self, share: "ClientShare") -> None:
+    def send_keepalives_to(self, share: ClientShare) -> None:
         """Send a client keepalives until its large requests are answered.
 
         Without them it would take this node for lost, look for another leader, and send everything again.

@@ -45,7 +45,7 @@ class MemoryClientPort:
         """Accept connections from now on."""
         self._handler = handler
 
-    async def connect(self, hello: Hello, *, on_replies: OnReplies, on_lost: OnLost) -> "MemoryClientConnection":
+    async def connect(self, hello: Hello, *, on_replies: OnReplies, on_lost: OnLost) -> MemoryClientConnection:
         """Connect a client. Raises Unavailable while the node serves nobody, and Refused if it refuses this client."""
         if self._handler is None:
             raise Unavailable(f"{self.own.node} isn't running: start it first")

@@ -195,7 +195,7 @@ def _addresses_or_cached(found: _LookupResult, known: tuple[str, ...]) -> tuple[
     raise found
 
 
-def _resolve_waiter(answer: "asyncio.Future[_LookupResult]", found: _LookupResult) -> None:
+def _resolve_waiter(answer: asyncio.Future[_LookupResult], found: _LookupResult) -> None:
     """Answer a caller that still waits."""
     if not answer.done():
         answer.set_result(found)

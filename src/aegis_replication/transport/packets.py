@@ -37,12 +37,12 @@ class PacketBuffer:
             rest += data
             if len(rest) < self._needed_bytes:
                 return []
-            data = bytes(rest)
         elif (size := len(data) - LENGTH.size) > 0 and LENGTH.unpack_from(data)[0] == size <= limit:
             return [data[LENGTH.size :]]  # most reads bring exactly one packet
-        packets, used = split_packets(data, limit)
+        received = rest or data
+        packets, used = split_packets(received, limit)
         if not rest and used == len(data):
             return packets
-        self.partial_packet = rest = bytearray(memoryview(data)[used:])
+        self.partial_packet = rest = bytearray(memoryview(received)[used:])
         self._needed_bytes = LENGTH.size + LENGTH.unpack_from(rest)[0] if len(rest) >= LENGTH.size else LENGTH.size
         return packets

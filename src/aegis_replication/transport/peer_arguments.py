@@ -44,7 +44,7 @@ def check_packet(packet: bytes) -> None:
     """Raise InvalidArgument unless `packet` begins with its length. A peer would close the connection otherwise."""
     try:
         is_whole = LENGTH.unpack_from(packet)[0] == len(packet) - LENGTH.size
-    except (TypeError, struct.error):
+    except TypeError, struct.error:
         is_whole = False
     if not is_whole:
         raise InvalidArgument(f"{shortened(packet)} is not a packet: give the result of encode_message(group, message)")

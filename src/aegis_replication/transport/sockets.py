@@ -5,12 +5,10 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TypeVar, cast
+from typing import cast
 
 from aegis_replication._base.forks import close_transport_on_fork
 from aegis_replication._base.system.tcp import error_text, option_number
-
-T = TypeVar("T")
 
 
 def as_transport(transport: asyncio.BaseTransport) -> asyncio.Transport:
@@ -59,7 +57,7 @@ def socket_error(error: OSError) -> str:
     return error_text(error)
 
 
-def first_of_busiest(connections: Collection[T], address_of: Callable[[T], str]) -> T:
+def first_of_busiest[T](connections: Collection[T], address_of: Callable[[T], str]) -> T:
     """Return the first of `connections` from the address that has the most of them."""
     per_address = Counter(map(address_of, connections))
     return max(connections, key=lambda each: per_address[address_of(each)])

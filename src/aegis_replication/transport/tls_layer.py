@@ -18,7 +18,6 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._base.system import tcp
 from aegis_replication.errors import Refused
 from aegis_replication.transport.keepalive import LayeredProtocol
-from aegis_replication.transport.kinds import P
 from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason
@@ -51,7 +50,7 @@ def is_encrypted(transport: asyncio.BaseTransport) -> bool:
     return bool(transport.get_extra_info("is_encrypted"))
 
 
-async def open_connection(
+async def open_connection[P: asyncio.Protocol](
     factory: Callable[[], P],
     host: str,
     port: int,
@@ -82,7 +81,7 @@ async def open_connection(
     return (await tcp.connect(factory, host, port))[1]
 
 
-async def take_over(
+async def take_over[P: asyncio.Protocol](
     transport: asyncio.Transport, factory: Callable[[], P], credentials: Credentials | None, node: NodeId
 ) -> P:
     """Hand a tunnel to `node` over to the protocol that `factory` makes, and return that. Raises OSError, or Refused.
@@ -107,7 +106,7 @@ def wrap_blocking(
     """Shake hands on a blocking socket to a node; return it encrypted, and who the node is. Raises OSError, Refused."""
     try:
         wrapped = credentials.current().dialing.wrap_socket(plain, server_hostname=_sni(server_name))
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
+    except ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError:
         raise ConnectionError(_NO_TLS_MESSAGE) from None
     except ssl.SSLError as error:
         raise explain_failure(error) from None
@@ -141,8 +140,8 @@ class _Acceptor:
     _credentials: Credentials
     on_refused: Callable[[str], None]
     _port_kind: PortKind
-    _unfinished_handshakes: dict["_AcceptedTlsLayer", None] = field(default_factory=dict)  # the oldest first
-    _ready_handshakes: dict["_AcceptedTlsLayer", None] = field(default_factory=dict)  # with bytes for a next step
+    _unfinished_handshakes: dict[_AcceptedTlsLayer, None] = field(default_factory=dict)  # the oldest first
+    _ready_handshakes: dict[_AcceptedTlsLayer, None] = field(default_factory=dict)  # with bytes for a next step
     _is_scheduled: bool = False
 
     def __call__(self) -> asyncio.Protocol:
@@ -153,7 +152,7 @@ class _Acceptor:
         """Return the context for a new handshake."""
         return self._credentials.current().accepting[self._port_kind]
 
-    def enqueue(self, layer: "_AcceptedTlsLayer") -> None:
+    def enqueue(self, layer: _AcceptedTlsLayer) -> None:
         """Take the next step of a handshake soon. Hundreds in one turn of the event loop would cost an election."""
         self._unfinished_handshakes[layer] = self._ready_handshakes[layer] = None
         if len(self._unfinished_handshakes) > HANDSHAKES_MAX:
@@ -162,7 +161,7 @@ class _Acceptor:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._advance_handshakes)
 
-    def forget(self, layer: "_AcceptedTlsLayer") -> None:
+    def forget(self, layer: _AcceptedTlsLayer) -> None:
         """Forget a connection that has ended, or completed its handshake."""
         self._unfinished_handshakes.pop(layer, None)
         self._ready_handshakes.pop(layer, None)
@@ -472,7 +471,7 @@ def _read_peer_identity(tls: ssl.SSLObject | ssl.SSLSocket) -> tuple[Certified |
     """Return `parse_subject` of the other side's verified certificate; None and "" if there is no certificate."""
     try:
         certificate: dict[str, Any] = tls.getpeercert() or {}
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         return None, "the certificate holds text that can't be decoded: issue it again"
     return parse_subject(certificate.get("subject", ())) if certificate else (None, "")
 

@@ -24,7 +24,7 @@ def counts_of(counts: Mapping[str, int] | Iterable[tuple[str, int]]) -> dict[str
     """Convert a mapping or an iterable of pairs to a dict. Raises InvalidArgument for anything else."""
     try:
         return dict(counts if isinstance(counts, Mapping) else several("counts", counts))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(f"counts {counts!r}: give a dict, such as {{'n1': 3}}") from None
 
 
@@ -102,7 +102,7 @@ class VectorClock(CausalHistory):
         self._counts[node] = events
         return self
 
-    def merge(self, other: "VectorClock") -> Self:
+    def merge(self, other: VectorClock) -> Self:
         """Update this clock to the pointwise maximum of both, and return it."""
         self._require_mutable()
         for node, events in other._counts.items():
@@ -110,36 +110,36 @@ class VectorClock(CausalHistory):
                 self._counts[node] = events
         return self
 
-    def merged(self, other: "VectorClock") -> "VectorClock":
+    def merged(self, other: VectorClock) -> VectorClock:
         """Return the pointwise maximum of both clocks as a new clock."""
         return self.copy().merge(other)
 
-    def descends_from(self, other: "VectorClock") -> bool:
+    def descends_from(self, other: VectorClock) -> bool:
         """Return whether this clock includes all events of `other`. True for equal clocks."""
         counts = self._counts
         return all(counts.get(node, 0) >= events for node, events in other._counts.items())
 
-    def dominates(self, other: "VectorClock") -> bool:
+    def dominates(self, other: VectorClock) -> bool:
         """Return whether this clock includes all events of `other` and at least one more."""
         return self.compare(other) is Ordering.AFTER
 
-    def happened_before(self, other: "VectorClock") -> bool:
+    def happened_before(self, other: VectorClock) -> bool:
         """Return whether this clock strictly precedes `other`."""
         return self.compare(other) is Ordering.BEFORE
 
-    def happened_after(self, other: "VectorClock") -> bool:
+    def happened_after(self, other: VectorClock) -> bool:
         """Return whether this clock strictly follows `other`."""
         return self.compare(other) is Ordering.AFTER
 
-    def is_concurrent_with(self, other: "VectorClock") -> bool:
+    def is_concurrent_with(self, other: VectorClock) -> bool:
         """Return whether each clock has an event that the other lacks. Equal clocks are not concurrent."""
         return self.compare(other) is Ordering.CONCURRENT
 
-    def meet(self, other: "VectorClock") -> "VectorClock":
+    def meet(self, other: VectorClock) -> VectorClock:
         """Return the pointwise minimum (greatest lower bound) as a new clock."""
         return VectorClock({node: min(events, other.get(node)) for node, events in self._counts.items()})
 
-    def difference(self, other: "VectorClock") -> dict[str, tuple[int, int]]:
+    def difference(self, other: VectorClock) -> dict[str, tuple[int, int]]:
         """Return, per node, the inclusive range (first, last) of events that this clock has and `other` lacks."""
         return {
             node: (other.get(node) + 1, events) for node, events in self._counts.items() if events > other.get(node)
@@ -163,7 +163,7 @@ class VectorClock(CausalHistory):
         self._require_mutable()
         return self._counts.pop(actor_id(node), 0)
 
-    def prune(self, retired: Iterable[str], stable: "VectorClock") -> list[str]:
+    def prune(self, retired: Iterable[str], stable: VectorClock) -> list[str]:
         """Remove and return the `retired` nodes whose events are all in `stable`, which all replicas have seen.
 
         Unlike pruning by age, this doesn't make ordered clocks concurrent, provided that all replicas prune the same
@@ -199,7 +199,7 @@ class VectorClock(CausalHistory):
         """Whether the clock has no events."""
         return not self._counts
 
-    def copy(self) -> "VectorClock":
+    def copy(self) -> VectorClock:
         """Return an independent, mutable copy."""
         clone = VectorClock()
         clone._counts.update(self._counts)

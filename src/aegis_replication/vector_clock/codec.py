@@ -1,7 +1,7 @@
 """The versioned, platform-independent envelope of clocks and CRDTs, with validation helpers."""
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -14,15 +14,13 @@ FORMAT_VERSION: Final = 1
 COUNT_MAX: Final = 2**63 - 1
 """The highest count of an actor, and the highest timestamp."""
 
-T = TypeVar("T")
-
 
 def pack(kind: str, body: Any) -> bytes:
     """Encode [version, kind, body]. To keep the encoding canonical, the caller must sort unordered collections."""
     return msgspec.msgpack.encode([FORMAT_VERSION, kind, body])
 
 
-def unpack(kind: str, encoded: bytes, read: Callable[[Any], T]) -> T:
+def unpack[T](kind: str, encoded: bytes, read: Callable[[Any], T]) -> T:
     """Return `read(body)` for an envelope. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
     found, body = open_envelope(encoded)
     if found != kind:
@@ -50,7 +48,7 @@ def open_envelope(encoded: bytes) -> tuple[str, Any]:
     raise UndecodableBytes("not the bytes of a clock or a replicated type: expected [version, kind, body]")
 
 
-def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
+def checked[T](kind: str, body: Any, read: Callable[[Any], T]) -> T:
     """Return `read(body)`, converting any error caused by malformed input to UndecodableBytes."""
     try:
         return read(body)
@@ -62,7 +60,7 @@ def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
 
 def actor_id(value: object) -> str:
     """Return a validated actor or node id: 1 to 200 characters, or a non-negative integer converted to str."""
-    text = as_builtin_value(value)
+    text = value if type(value) is str else as_builtin_value(value)
     if type(text) is str and 0 < len(text) <= 200 and (text.isascii() or is_unicode(text)):
         return text
     number = as_whole_number(value)

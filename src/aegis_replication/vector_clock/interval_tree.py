@@ -34,7 +34,7 @@ class IntervalTreeClock(Encodable):
         """Return the initial stamp, which owns the whole interval."""
         return cls(1, 0)
 
-    def fork(self) -> tuple["IntervalTreeClock", "IntervalTreeClock"]:
+    def fork(self) -> tuple[IntervalTreeClock, IntervalTreeClock]:
         """Return two stamps with this history and disjoint parts of this identity. Don't use this stamp afterwards.
 
         Raises InvalidArgument after 200 successive forks without a join.
@@ -47,11 +47,11 @@ class IntervalTreeClock(Encodable):
             )
         return IntervalTreeClock(left, self.events), IntervalTreeClock(right, self.events)
 
-    def peek(self) -> "IntervalTreeClock":
+    def peek(self) -> IntervalTreeClock:
         """Return an anonymous stamp with the same history, to attach to a message."""
         return IntervalTreeClock(0, self.events)
 
-    def event(self) -> "IntervalTreeClock":
+    def event(self) -> IntervalTreeClock:
         """Return the stamp after one more event. Raises InvalidArgument for an anonymous stamp from `peek`."""
         if self.identity == 0:
             raise InvalidArgument("this stamp owns no part of [0, 1), so it can't record events: fork one that does")
@@ -60,17 +60,17 @@ class IntervalTreeClock(Encodable):
             return IntervalTreeClock(self.identity, filled)
         return IntervalTreeClock(self.identity, _grow(self.identity, self.events)[0])
 
-    def join(self, other: "IntervalTreeClock") -> "IntervalTreeClock":
+    def join(self, other: IntervalTreeClock) -> IntervalTreeClock:
         """Return the union of both histories and identities. Raises InvalidArgument if the identities overlap."""
         return IntervalTreeClock(
             _sum_identities(self.identity, other.identity), _join_events(self.events, other.events)
         )
 
-    def leq(self, other: "IntervalTreeClock") -> bool:
+    def leq(self, other: IntervalTreeClock) -> bool:
         """Return whether `other` includes all events of this stamp."""
         return _leq(self.events, 0, other.events, 0)
 
-    def compare(self, other: "IntervalTreeClock") -> Ordering:
+    def compare(self, other: IntervalTreeClock) -> Ordering:
         """Return the causal relation of this clock to `other`."""
         before, after = self.leq(other), other.leq(self)
         if before and after:
@@ -84,7 +84,7 @@ class IntervalTreeClock(Encodable):
     def _from_body(cls, body: Any, carrier: Carrier) -> Self:
         return cls(*body)
 
-    def __le__(self, other: "IntervalTreeClock") -> bool:
+    def __le__(self, other: IntervalTreeClock) -> bool:
         return self.leq(other)
 
     def __eq__(self, other: object) -> bool:

@@ -77,7 +77,7 @@ class VersionVector(CausalHistory):
         else:
             self._add_among_gaps(actor, first, last)
 
-    def merge(self, other: "VersionVector") -> Self:
+    def merge(self, other: VersionVector) -> Self:
         """Add all dots of `other` and return this vector."""
         self._require_mutable()
         prefix = self._prefix
@@ -107,23 +107,23 @@ class VersionVector(CausalHistory):
         self._replace(actor, [])
         self._replace(to, [*self.runs(to), *moved])
 
-    def missing(self, other: "VersionVector") -> "VersionVector":
+    def missing(self, other: VersionVector) -> VersionVector:
         """Return the dots that `other` has and this vector lacks."""
         return other.minus(self)
 
-    def minus(self, other: "VersionVector") -> "VersionVector":
+    def minus(self, other: VersionVector) -> VersionVector:
         """Return the dots that this vector has and `other` lacks."""
         return self._combined(other, run_sets.difference)
 
-    def meet(self, other: "VersionVector") -> "VersionVector":
+    def meet(self, other: VersionVector) -> VersionVector:
         """Return the intersection of both vectors."""
         return self._combined(other, run_sets.intersection)
 
-    def without(self, dots: Iterable[Dot]) -> "VersionVector":
+    def without(self, dots: Iterable[Dot]) -> VersionVector:
         """Return a copy without the given dots."""
         return self.minus(VersionVector.of(dots))
 
-    def covers(self, other: "VersionVector") -> bool:
+    def covers(self, other: VersionVector) -> bool:
         """Return whether this vector contains all dots of `other`."""
         prefix, beyond = self._prefix, self._beyond
         if not other._beyond and not beyond:
@@ -189,7 +189,7 @@ class VersionVector(CausalHistory):
         """Return the prefixes as a VectorClock. Dots after a gap are omitted, so it includes no unobserved event."""
         return VectorClock(self._prefix)
 
-    def copy(self) -> "VersionVector":
+    def copy(self) -> VersionVector:
         """Return an independent, mutable copy."""
         clone = VersionVector()
         clone._prefix.update(self._prefix)
@@ -197,7 +197,7 @@ class VersionVector(CausalHistory):
         return clone
 
     @staticmethod
-    def of_runs(runs: Iterable[tuple[str, int, int]]) -> "VersionVector":
+    def of_runs(runs: Iterable[tuple[str, int, int]]) -> VersionVector:
         """Create a vector from inclusive runs (actor, first, last)."""
         by_actor: dict[str, Runs] = {}
         for actor, first, last in runs:
@@ -208,7 +208,7 @@ class VersionVector(CausalHistory):
         return result
 
     @staticmethod
-    def of(dots: Iterable[Dot]) -> "VersionVector":
+    def of(dots: Iterable[Dot]) -> VersionVector:
         """Create a vector that contains exactly these dots."""
         return VersionVector.of_runs((actor, number, number) for actor, number in several("dots", dots))
 
@@ -270,7 +270,7 @@ class VersionVector(CausalHistory):
         )
         return f"VersionVector({seen})"
 
-    def _combined(self, other: "VersionVector", operation: Callable[[Runs, Runs], Runs]) -> "VersionVector":
+    def _combined(self, other: VersionVector, operation: Callable[[Runs, Runs], Runs]) -> VersionVector:
         result = VersionVector()
         for actor in self._prefix.keys() | self._beyond.keys():
             result._replace(actor, operation(self.runs(actor), other.runs(actor)))

@@ -25,19 +25,19 @@ class VersionedValue(Encodable, msgspec.Struct, frozen=True):
         msgspec.structs.force_setattr(self, "timestamp_ms", count(self.timestamp_ms, "timestamp_ms"))
         msgspec.structs.force_setattr(self, "clock", self.clock.copy())  # the caller may mutate its clock
 
-    def compare(self, other: "VersionedValue") -> Ordering:
+    def compare(self, other: VersionedValue) -> Ordering:
         """Return the causal relation of this version to `other`."""
         return self.clock.compare(other.clock)
 
-    def happened_before(self, other: "VersionedValue") -> bool:
+    def happened_before(self, other: VersionedValue) -> bool:
         """Return whether this version strictly precedes `other`."""
         return self.clock.happened_before(other.clock)
 
-    def happened_after(self, other: "VersionedValue") -> bool:
+    def happened_after(self, other: VersionedValue) -> bool:
         """Return whether this version strictly follows `other`."""
         return self.clock.happened_after(other.clock)
 
-    def is_concurrent_with(self, other: "VersionedValue") -> bool:
+    def is_concurrent_with(self, other: VersionedValue) -> bool:
         """Return whether the versions differ and neither precedes the other."""
         return self.clock.is_concurrent_with(other.clock)
 

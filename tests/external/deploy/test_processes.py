@@ -172,13 +172,13 @@ def test_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, author
         start([extra], wait_for_probes)
         wait_voters(client, 4)
 
-        assert client.run("aegis", "node", "remove", "aegis-1") is not None
+        assert client.run("aegis", "node", "remove", "aegis-1") is not None, client.log.read_text()
         pods[1].stop()
         shutil.rmtree(pods[1].root)
         start([make_pod(network, 1, secret, rejoin="aegis-1")], wait_for_probes)
         wait_voters(client, 4)
 
-        assert client.run("aegis", "node", "decommission", "aegis-3") is not None
+        assert client.run("aegis", "node", "decommission", "aegis-3") is not None, client.log.read_text()
         extra.wait("not ready, which the scale guard requires", lambda: not extra.answers_https(7482, "/readyz"))
         assert extra.stop() == 0
         wait_voters(client, 3)

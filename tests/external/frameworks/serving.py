@@ -16,7 +16,7 @@ from tests.support.waiting import HUNG_SECONDS, until
 
 DJANGO_APP = "--env DJANGO_SETTINGS_MODULE=settings 'django.core.wsgi:get_wsgi_application()'"
 
-needs_tasks = pytest.mark.skipif(django.VERSION < (6,), reason="tasks need Django 6, and so Python 3.12")
+needs_tasks = pytest.mark.skipif(django.VERSION < (6,), reason="tasks need Django 6")
 
 
 class Browser:

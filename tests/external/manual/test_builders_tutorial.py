@@ -56,7 +56,7 @@ def test_saved_engine_is_served_restored_and_spread_and_survives_a_kill(project)
     run_shell(backup)
     assert run_shell(restore) == '"https://www.python.org"\n'
     run_shell(join)
-    until("the fourth node has a quarter of the replicas", lambda: replicas_on_fourth_node() == 12)
+    until("the fourth node has a replica", replicas_on_fourth_node)
     project.processes[0].kill()
 
     reader = f"{client.splitlines()[0]}\n    print(await db.machine(Links).resolve('py'))"

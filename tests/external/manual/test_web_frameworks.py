@@ -203,7 +203,7 @@ class Site:
             return self.request(path)
         except HTTPError:
             raise
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
 
     def request(self, path: str, data: bytes | None = None) -> str:

@@ -1,6 +1,5 @@
 """Fixtures of the tests that need root. `make test-networks` runs them."""
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -8,8 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-
-_CLONE_NEWNET = 0x40000000
 
 
 @pytest.fixture(scope="module")
@@ -19,12 +16,13 @@ def own_network():
         pytest.skip("needs root on Linux")
     if shutil.which("ip") is None:
         pytest.skip("needs ip, from iproute2")
-    libc = ctypes.CDLL(None, use_errno=True)  # os.unshare needs Python 3.12
     with Path("/proc/thread-self/ns/net").open("rb") as original:
-        if libc.unshare(_CLONE_NEWNET):
-            pytest.skip(f"this machine refuses a network namespace: {os.strerror(ctypes.get_errno())}")
+        try:
+            os.unshare(os.CLONE_NEWNET)
+        except OSError as error:
+            pytest.skip(f"this machine refuses a network namespace: {error.strerror}")
         try:
             subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
             yield
         finally:
-            assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
+            os.setns(original, os.CLONE_NEWNET)

@@ -41,7 +41,6 @@ def pytest_sessionstart(session):
     sqlalchemy.create_engine = create_engine
     contrib._Dialect.get_table_names = without_own_tables(contrib._Dialect.get_table_names)
     contrib._Dialect.get_temp_table_names = without_own_tables(contrib._Dialect.get_temp_table_names)
-    contrib._Dialect.get_schema_names = lambda *_, **__: ["main"]  # commands refuse its pragma
     _replicas.run("the first connection", partial(pytestplugin.pytest_sessionstart, session))
 
 

@@ -4,7 +4,7 @@ import datetime
 from collections import UserList
 from functools import partial
 
-from aegis_replication._server.storage_engines.declarations import checked_handlers
+from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication.contrib.sqlalchemy import SQLAlchemyEngine, _block
 from aegis_replication.storage_engine import Command, handles
 

@@ -25,3 +25,7 @@ class Prices(SQLiteEngine):
     @handles(Count)
     def count(self, query):
         return self.db.execute("select count(*) from prices").fetchone()[0]
+
+
+class ShardedPrices(Prices):
+    shard_by = {"prices": "name"}  # noqa: RUF012

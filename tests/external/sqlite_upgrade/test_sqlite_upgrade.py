@@ -19,7 +19,11 @@ from tests.external.sqlite_upgrade.prices import Price
 from tests.support.sqlite_clusters import tables_in
 from tests.support.waiting import HUNG_SECONDS
 
-NEWER = {"LD_PRELOAD": str(Path(__file__).parents[3] / "build/sqlite/lib/libsqlite3.so")}  # from the Makefile
+# The Makefile installs both.
+OLDER, NEWER = (
+    {"LD_PRELOAD": str(Path(__file__).parents[3] / f"build/{name}/lib/libsqlite3.so")}
+    for name in ("old-sqlite", "sqlite")
+)
 WRITERS, WRITES_PER_STEP = 4, 12
 
 
@@ -79,15 +83,18 @@ async def upgrade_under_writes(cluster, random, *, is_killed):
     "seed", [0, 3, *(pytest.param(each, marks=pytest.mark.extended) for each in (1, 2, *range(4, 20)))]
 )
 def test_all_replicas_have_the_acknowledged_rows_after_an_upgrade_and_a_join(seed, tmp_path, request):
-    if computed_with({}) == computed_with(NEWER):
-        pytest.skip("both versions of SQLite compute the same values: use a Python with a version before 3.43")
+    if computed_with(OLDER) == computed_with(NEWER):
+        pytest.skip("both versions of SQLite compute the same values: this Python must load SQLite as a library")
     is_killed, sharding = seed % 2 == 1, Sharding(shard_count=4) if seed % 5 == 0 else None
-    cluster = LocalProcesses(tmp_path, options=("--state-machine", f"{prices.__name__}:Prices"), sharding=sharding)
+    engine = f"{prices.__name__}:{'ShardedPrices' if sharding else 'Prices'}"
+    cluster = LocalProcesses(tmp_path, options=("--state-machine", engine), sharding=sharding, environment=OLDER)
     request.addfinalizer(cluster.kill_all)
     cluster.start_and_wait()
 
     rows = asyncio.run(upgrade_under_writes(cluster, Random(seed), is_killed=is_killed))
-    cluster.add("n4").start()
+    joining = cluster.add("n4")
+    joining.environment |= NEWER
+    joining.start()
     cluster.wait_answering("n4")
     # The placements say which files to read: a replica that has moved away is deleted only some time after the move.
     holders = {row.id: row.voters for row in cluster.wait_at_rest().shards} if sharding else {1: [*cluster.nodes]}

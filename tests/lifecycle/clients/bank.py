@@ -137,7 +137,7 @@ class Bank(Workload):
         return max(self.account_counts) > 1 and len(self._intents()) > 1
 
     def _intents(self) -> list[Intents]:
-        replicas = [each for node in self.op.nodes.leading for each in node.running.engine.replicas.values()]
+        replicas = [each for node in self.op.nodes.leading for each in node.running.groups.replicas.values()]
         return [waits.intents for each in replicas if each.raft.is_leader and (waits := lock_waits_of(each))]
 
     async def before_step(self) -> None:

@@ -65,7 +65,7 @@ class Copies:
 
 def seen_by(node: Node) -> Versions:
     """Return the changes that a node has in its memory."""
-    return node.running.engine.objects.store.seen if node.running and node.running.engine.objects else {}
+    return node.running.groups.objects.store.seen if node.running and node.running.groups.objects else {}
 
 
 def union(vectors: Iterable[Versions]) -> Versions:

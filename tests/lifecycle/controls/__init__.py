@@ -9,11 +9,15 @@ from tests.lifecycle.controls import (
     programs,
     safe_defaults,
     slowness,
+    tables,
     transactions,
 )
 
 CONTROLS = {
     name: control
-    for module in (cluster, safe_defaults, divergence, slowness, programs, transactions, deploys, objects, coordination)
+    for module in (
+        *(cluster, safe_defaults, divergence, slowness, programs),
+        *(transactions, deploys, tables, objects, coordination),
+    )
     for name, control in module.CONTROLS.items()
 }

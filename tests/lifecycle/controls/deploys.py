@@ -2,19 +2,41 @@
 
 from typing import Any
 
-from aegis_replication._core.sharding.recorded_pruning import RecordedShard
-from aegis_replication._core.transactions.recordings import OF_PRUNING
+from msgspec import Raw
+from msgspec.msgpack import Ext, encode
+
+from aegis_replication._core.engines.recordings import NO_CHANGES, OF_PRUNING, unpack
+from aegis_replication._core.engines.shards.recorded_pruning import RecordedShard
 from aegis_replication.simulation.mutants.mutant import around
+from aegis_replication.sqlite._keeping import KeepingConnection
 from tests.lifecycle.controls.control import Control, mutants
 from tests.lifecycle.plan import RECORDED_ENGINE
+from tests.lifecycle.processes import CURRENT
 from tests.lifecycle.rows import EQUAL_ROWS, NO_LOST_UPDATE
 
 
-def _run_own_prune(run_recording: Any, shard: RecordedShard, logged: Any) -> Any:
-    return shard._prune_piece() if logged.code == OF_PRUNING else run_recording(shard, logged)
+def _skip_pruning(run_recording: Any, shard: RecordedShard, logged: Any) -> Any:
+    if logged.code == OF_PRUNING and CURRENT.get().name == "n1":
+        logged = Ext(OF_PRUNING, encode(unpack(logged.data)._replace(changes=Raw(NO_CHANGES))))
+    return run_recording(shard, logged)
+
+
+def _commit_unconfirmed(settle: Any, db: KeepingConnection) -> None:
+    if db._kept and not db._is_in_batch:
+        db._kept = []
+        db.own("commit")
+    settle(db)
 
 
 CONTROLS = {
+    "unconfirmed_dry_run_is_committed": Control(
+        [around(KeepingConnection, "settle", _commit_unconfirmed)],
+        EQUAL_ROWS,
+        "keys",
+        "ride_out_partition " * 8,
+        state_machine=RECORDED_ENGINE,
+        founders=3,
+    ),
     "recording_before_log_applied": Control(
         mutants("dry_run_before_log_applied"),
         NO_LOST_UPDATE,
@@ -23,8 +45,8 @@ CONTROLS = {
         state_machine=RECORDED_ENGINE,
         founders=3,
     ),
-    "replicas_run_their_own_prune": Control(
-        [around(RecordedShard, "_run_recording", _run_own_prune)],
+    "one_replica_skips_the_pruning": Control(
+        [around(RecordedShard, "_run_recording", _skip_pruning)],
         EQUAL_ROWS,
         "keys",
         "split",

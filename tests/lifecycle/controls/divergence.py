@@ -4,7 +4,7 @@ from aegis_replication._core.replica.comparison import Comparison, StateComparis
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import StateKept
 from aegis_replication._core.replica.replacement import Replacement
-from aegis_replication._server.storage_engines.directories import EngineDirectories
+from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication.simulation.mutants.mutant import instead
 from tests.lifecycle.controls.control import Control, off
 from tests.lifecycle.plan import ENGINES

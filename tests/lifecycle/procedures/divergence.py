@@ -40,7 +40,7 @@ async def outvote_replica(op: Operator) -> None:
     damaged = await _damage(op, canary, [node])
 
     def is_noticed() -> bool:
-        return bool(kept_copies(node)) or node.running.engine.replicas[canary.group].replacement.verdict is not None
+        return bool(kept_copies(node)) or node.running.groups.replicas[canary.group].replacement.verdict is not None
 
     began = now()
     while not is_noticed() and now() < began + PATIENCE_SECONDS:  # noqa: ASYNC110

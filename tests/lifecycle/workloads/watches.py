@@ -143,6 +143,6 @@ class Watches(Workload):
 
 def _has_filled_a_history(node: Node) -> bool:
     """Return whether a node has added more bytes to one of its histories than that can hold."""
-    replicas = node.running.engine.replicas.values() if node.running else []
+    replicas = node.running.groups.replicas.values() if node.running else []
     states = [ticking._machine.tracked for each in replicas if (ticking := each.machine_services.history)]
     return any(state.history.appended_bytes > state.history.bytes_max for state in states if state)

@@ -54,11 +54,11 @@ def enable(cluster: ConvertingCluster, leader: str) -> None:
 
 
 def holds_entry(cluster: ConvertingCluster, node: str) -> bool:
-    return cluster.hosts[node].engine.home.raft.configuration.sharding is not None
+    return cluster.hosts[node].groups.home.raft.configuration.sharding is not None
 
 
 def wait_sharded(cluster: ConvertingCluster, *nodes: str) -> None:
-    cluster.wait_until(lambda: all(cluster.hosts[node].engine.is_sharded for node in nodes), f"conversion of {nodes}")
+    cluster.wait_until(lambda: all(cluster.hosts[node].groups.is_sharded for node in nodes), f"conversion of {nodes}")
 
 
 def read(cluster: ConvertingCluster, key: bytes = b"key") -> Any:
@@ -113,7 +113,7 @@ def test_overwritten_entry_leaves_cluster_without_shards() -> None:
     cluster.heal()
     cluster.run(500)
 
-    assert not any(holds_entry(cluster, node) or cluster.hosts[node].engine.is_sharded for node in cluster.nodes)
+    assert not any(holds_entry(cluster, node) or cluster.hosts[node].groups.is_sharded for node in cluster.nodes)
     assert cluster.get("key", at=leader, anywhere=True) == b"value"
     enable(cluster, roles(cluster)[0])
     finish(cluster)
@@ -125,10 +125,10 @@ def test_writes_in_flight_are_applied_once_or_reported_as_outdated() -> None:
     leader = roles(cluster)[0]
     cluster.ask(Ask(FIRST_SHARD, Put(b"session", b""), ((b"session", ("put", b"")),)), at=leader)
     cluster.send("logged", "1", at=leader)
-    cluster.wait_until(lambda: cluster.hosts[leader].engine.home.intake.accepted_count, "proposal")
+    cluster.wait_until(lambda: cluster.hosts[leader].groups.home.intake.accepted_count, "proposal")
     cluster.network.cut(leader, "#-1")  # the replies are lost
     cluster.send("waiting", "1", at=leader)
-    cluster.wait_until(lambda: cluster.hosts[leader].engine.home.intake.commands, "second command")
+    cluster.wait_until(lambda: cluster.hosts[leader].groups.home.intake.commands, "second command")
     client = cluster.clients[-1]
     client.nodes = cluster.nodes
 
@@ -168,10 +168,10 @@ def test_first_write_of_a_converted_group_may_lose_its_term() -> None:
 def test_node_that_went_down_before_it_learned_the_cluster_id_converts() -> None:
     cluster = ConvertingCluster(3, Sharding(shard_count=1, auto_rebalance=False), config=CONFIG)
     absent = roles(cluster)[1]
-    engine = cluster.hosts[absent].engine
-    cluster.wait_until(lambda: engine.home.raft.log.durable > 1, "first entry of a leader")
+    groups = cluster.hosts[absent].groups
+    cluster.wait_until(lambda: groups.home.raft.log.durable > 1, "first entry of a leader")
     cluster.stop(absent)
-    assert not engine.origin
+    assert not groups.origin
     cluster.put("key", "value")
     cluster.run(200)
 
@@ -207,7 +207,7 @@ def test_leader_steps_down_when_a_sharded_peer_proves_that_a_later_leader_commit
     cluster.wait_until(lambda: all(holds_entry(cluster, node) for node in others), "replication")
     cluster.isolate(leader)
     wait_sharded(cluster, *others)
-    deposed = cluster.hosts[leader].engine.home.raft
+    deposed = cluster.hosts[leader].groups.home.raft
     assert deposed.is_leader
 
     finish(cluster)

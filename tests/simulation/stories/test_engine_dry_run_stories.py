@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._core.engines.dry_runs import DryRuns
+from aegis_replication._core.engines.shards.splitter import EngineSplitter
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.effects import Purpose
-from aegis_replication._core.services.storage_engines.dry_runs import DryRuns
-from aegis_replication._core.sharding.engine_splitter import EngineSplitter
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import _machine_tasks, run
 from aegis_replication.simulation._engine_dry_runs.client import DryRunClient

@@ -129,7 +129,7 @@ def test_copy_that_waits_behind_the_pruning_is_not_adopted(story: Story) -> None
     story.until(lambda: late.replica(PARENT).state.split_off is not None)
 
     with story.tasks.held(Purpose.COMMAND):
-        story.until(lambda: CHILD in late.engine.replicas)
+        story.until(lambda: CHILD in late.groups.replicas)
         cluster.run(cluster.period_ms)
 
     story.finish()

@@ -7,13 +7,17 @@ import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.messages import StateWanted
+from aegis_replication._core.engines import reads
 from aegis_replication._core.replica.effects import Purpose
-from aegis_replication._core.replica.events import Received
+from aegis_replication._core.replica.events import MachineTaskDone, Received
+from aegis_replication._core.replica.machine_tasks import MachineTasks
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import OutcomeUnknown, Unavailable
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation._engines import EngineCluster, EngineKind, EngineSubject
 from aegis_replication.simulation._machine_tasks import SimulatedTasks
+from aegis_replication.simulation.workload import Ask, read_request
+from aegis_replication.state_machine.commands import Get, Increment
 
 CONFIG = RaftConfig(election_timeout=(150, 300), heartbeat_interval=50, trailing_entries=0)
 PLAIN, TRANSACTIONAL = EngineKind(is_transactional=False, readers=2), EngineKind(is_transactional=True, readers=2)
@@ -54,10 +58,10 @@ def restart(cluster: Cluster, node: str) -> None:
     cluster.start(node)
 
 
-def try_to_read(cluster: Cluster, node: str, within_ms: float) -> None:
+def try_to_read(cluster: Cluster, node: str, within_ms: float, *, anywhere: bool = True) -> None:
     """Ask `node` for the counter. An answer becomes a part of the history, which must be linearizable."""
     with suppress(Unavailable):
-        cluster.get("n", at=node, anywhere=True, within_ms=within_ms)
+        cluster.get("n", at=node, anywhere=anywhere, within_ms=within_ms)
 
 
 def check_counter(cluster: Cluster, node: str, expected: int) -> None:
@@ -90,6 +94,108 @@ def test_query_waits_until_its_read_index_is_applied() -> None:
         try_to_read(cluster, follower, within_ms=100)
 
     check_counter(cluster, follower, 2)
+
+
+def queries_run(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Return a list to which each later run of a query is added."""
+    runs, query = list[Any](), MachineTasks._query
+    monkeypatch.setattr(MachineTasks, "_query", lambda tasks, item: runs.append(item) or query(tasks, item))
+    return runs
+
+
+def test_lone_query_runs_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = started()
+    runs = queries_run(monkeypatch)
+
+    assert [cluster.get("n", at=leader) for _ in range(10)] == [b"1"] * 10
+    assert (len(runs), replica(cluster, leader).reads.count) == (10, 0)
+
+
+def test_end_of_a_lone_query_starts_no_turn_before_its_confirmation() -> None:
+    cluster, leader, _ = started()
+    waiting = cluster.hosts[leader].process.turn.from_disk
+
+    read_while_cut_off(cluster, leader, rounds=1)
+
+    assert [type(event) for event in waiting] == [MachineTaskDone]
+
+
+def read_while_cut_off(cluster: Cluster, leader: str, rounds: int) -> list[Any]:
+    """Send reads of `n` in several turns to a leader without a majority. Return the list for their answers."""
+    answers = list[Any]()
+    reader = cluster.add_client(1, None, timeout_ms=10_000.0, on_result=lambda _, item: answers.append(item))
+    reader.nodes = [leader]
+    cluster.isolate(leader)
+    for _ in range(rounds):
+        reader.ask(read_request(1, Get(b"n"), [b"n"]))
+        cluster.run(10)
+    return answers
+
+
+def test_only_the_first_pending_rounds_start_their_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = started()
+    runs = queries_run(monkeypatch)
+
+    answers = read_while_cut_off(cluster, leader, rounds=4)
+
+    assert (len(runs), answers) == (reads.EARLY_ROUNDS_MAX, [])
+    cluster.heal()
+    cluster.wait_until(lambda: len(answers) == 4, "answers")
+    assert len(runs) == 4
+
+
+def test_query_whose_result_is_not_withheld_runs_again_after_its_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reads, "WITHHELD_BYTES_MAX", 0)
+    cluster, leader, _ = started()
+    runs = queries_run(monkeypatch)
+
+    answers = read_while_cut_off(cluster, leader, rounds=1)
+    cluster.heal()
+    cluster.wait_until(lambda: bool(answers), "answer")
+
+    assert (len(runs), replica(cluster, leader).reads.count) == (2, 0)
+    check_counter(cluster, leader, 1)
+
+
+def test_deposed_leader_withholds_the_result_of_a_query_that_it_has_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = started(config=CONFIG.replace(check_quorum=False))
+    cluster.isolate(leader)
+    cluster.run(1_000)
+    count(cluster, 1)
+    runs = queries_run(monkeypatch)
+
+    try_to_read(cluster, leader, within_ms=50, anywhere=False)
+
+    assert runs
+    check_counter(cluster, leader, 2)
+    assert replica(cluster, leader).reads.count == 0
+
+
+def test_leader_that_lags_behind_a_follower_runs_no_query_early() -> None:
+    cluster, leader, follower = started()
+
+    with ExitStack() as lag:
+        lag.enter_context(tasks(cluster, leader).held(Purpose.COMMAND))
+        with suppress(OutcomeUnknown):
+            cluster.ask(Ask(1, Increment(b"n", 1), ((b"n", ("increment", 1)),)), within_ms=60)
+        assert cluster.get("n", at=follower, anywhere=True) == b"2"
+        cluster.clock.after(20, lag.close)
+
+        assert cluster.get("n", at=leader) == b"2"
+
+
+def test_new_leader_runs_no_query_before_its_first_commit() -> None:
+    cluster, leader, _ = started()
+    cluster.increment("n")
+    cluster.crash(leader)
+    others = [node for node in cluster.nodes if node != leader]
+    cluster.wait_until(lambda: any(replica(cluster, node).raft.is_leader for node in others), "election")
+    successor, other = sorted(others, key=lambda node: not replica(cluster, node).raft.is_leader)
+
+    cluster.isolate(other)
+    cluster.clock.after(20, cluster.heal)
+
+    assert cluster.get("n", at=successor) == b"2"
 
 
 def test_leader_that_stalls_beyond_its_lease_answers_no_query() -> None:

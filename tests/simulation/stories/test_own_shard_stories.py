@@ -88,7 +88,7 @@ def test_log_that_survives_a_power_cut_during_its_removal_still_has_its_files() 
     cluster = started_cluster(4)
     host = cluster.hosts["c"]
     move(cluster, "c", "d")
-    cluster.wait_until(lambda: SHARD not in host.engine.replicas, "removal of the log")
+    cluster.wait_until(lambda: SHARD not in host.groups.replicas, "removal of the log")
 
     cluster.crash("c", losing="unsynced")
     cluster.recover()

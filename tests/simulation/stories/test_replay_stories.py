@@ -48,7 +48,7 @@ def signs(cluster, node):
     return [
         "replaying" in str(own_problems(report, None)),
         not replica(cluster, cluster.leader()).administration.members().find(node).is_level,
-        "replaying" in Readiness().check_node(cluster.hosts[node].engine, is_draining=False)["applied"],
+        "replaying" in Readiness().check_node(cluster.hosts[node].groups, is_draining=False)["applied"],
     ]
 
 

@@ -16,7 +16,7 @@ CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
 
 
 def replicas_of(cluster: ShardedCluster) -> list:
-    return [(host, each) for host in cluster.hosts.values() if host.is_up for each in host.engine.replicas.values()]
+    return [(host, each) for host in cluster.hosts.values() if host.is_up for each in host.groups.replicas.values()]
 
 
 def request_snapshot(host, replica, index: int) -> None:

@@ -77,7 +77,7 @@ def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int
         cluster.crash("d", losing="nothing")
         cluster.start("d")
 
-    assert host.engine.catalog.revision == 0
+    assert host.groups.catalog.revision == 0
     cluster.recover()
     assert cluster.get("key", at="d", anywhere=True) == b"value"
 

@@ -55,7 +55,7 @@ def interrupt(cluster: Cluster, node: str, index: int, group: int = GROUP) -> No
     """Kill `node` and cut it off, once it has `index` entries of `group` on its disk."""
 
     def has_entry() -> bool:
-        return group in cluster.hosts[node].engine.replicas and raft(cluster, node, group).log.durable >= index
+        return group in cluster.hosts[node].groups.replicas and raft(cluster, node, group).log.durable >= index
 
     cluster.wait_until(has_entry, f"entry {index} on {node}")
     cluster.crash(node, losing="nothing")

@@ -28,7 +28,7 @@ def move(cluster: ShardedCluster, shard: int, source: str, target: str) -> None:
 
 def holds(cluster: ShardedCluster, node: str, shard: int) -> bool:
     """Return whether a node has a replica of the shard, in memory or on its disk."""
-    return shard in cluster.hosts[node].engine.replicas or shard in cluster.watch.shards_on_disk(node)
+    return shard in cluster.hosts[node].groups.replicas or shard in cluster.watch.shards_on_disk(node)
 
 
 def test_replica_that_was_replaced_while_its_node_was_down_is_deleted() -> None:
@@ -90,7 +90,7 @@ def test_former_sole_replica_that_returns_empty_does_not_elect_itself() -> None:
 
     assert cluster.administer(order(MoveReplica(SHARD, "b", "a")))
     cluster.wait_until(
-        lambda: SHARD in host.engine.replicas and host.replica(SHARD).raft.configuration.voters == ("a",),
+        lambda: SHARD in host.groups.replicas and host.replica(SHARD).raft.configuration.voters == ("a",),
         "copy of the entries in which a is the only voter",
     )
     cluster.partition(["a"], ["b"])

@@ -4,7 +4,7 @@
 
 import enum
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, replace
 from datetime import date, time
 from decimal import Decimal
@@ -17,7 +17,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._classes.api import call
-from aegis_replication._core.services.machines import machine_for
+from aegis_replication._core.assembly.machines import machine_for
 from aegis_replication.state_machine.base import Failure
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -133,6 +133,134 @@ def test_derived_attribute_may_be_outdated_but_not_changed():
 
     assert box.change(lambda held: held.held[0].prices.append(5)) == "None"
     assert "`total` would be lost" in box.change(lambda held: setattr(held.held[0], "total", 0)).detail[1]
+
+
+@pytest.mark.parametrize("hint", [list[Cart], dict[int, Cart]])
+@pytest.mark.parametrize("moves", [False, True])
+def test_change_of_a_derived_attribute_is_refused_if_its_object_also_changes_or_moves(hint, moves):
+    carts = [Cart([1]), Cart([2])]
+    box = Box(hint, initial := carts if hint == list[Cart] else dict(enumerate(carts)))
+
+    def change(box):
+        box.held[0].total = 2
+        if moves:
+            box.held[0], box.held[1] = box.held[1], box.held[0]
+        else:
+            box.held[0].prices.append(5)
+
+    assert "`total` would be lost" in box.change(change).detail[1]
+    box.assert_holds(initial)
+
+
+def test_change_of_an_arguments_derived_attribute_is_refused():
+    class Carts(aegis.StateMachine):
+        carts: list[Cart] = []
+
+        @aegis.command
+        def add(self, cart: Cart, is_free: bool) -> int:
+            cart.prices.append(5)
+            cart.total *= not is_free
+            self.carts.append(cart)
+            return len(self.carts)
+
+    node = EffectNode(Carts)
+
+    assert "`total` would be lost" in node(Carts.add, Cart([1]), True).detail[1]
+    assert node(Carts.add, Cart([1]), False) == 1
+
+
+@dataclass
+class Team:
+    users: list[User]
+    weights: list[float]
+
+    def __post_init__(self):
+        self.by_name = {user.name: user for user in self.users}
+        self.weight = math.fsum(self.weights)
+
+
+def test_derived_index_may_be_outdated_while_its_objects_change_but_not_lose_an_item():
+    def outdate(box):
+        box.held.users.append(User("bob"))
+        box.held.by_name["ada"].tags.append("admin")
+
+    def hide(box):
+        box.held.users.append(User("eve"))
+        del box.held.by_name["ada"]
+
+    box = Box(Team, Team([User("ada")], []))
+
+    assert box.change(outdate) == "None"
+    assert "`by_name` would be lost" in box.change(hide).detail[1]
+
+
+@dataclass
+class Poll:
+    __slots__ = ("__dict__", "size", "votes")
+    votes: list[str]
+
+    def __post_init__(self):
+        self.size, self.counts, self.latest = len(self.votes), Counter(self.votes), deque(self.votes, 2)
+        self.places = defaultdict(list)
+        for place, vote in enumerate(self.votes):
+            self.places[vote].append(place)
+
+
+HIDDEN_CHANGES = {
+    "size": lambda poll: setattr(poll, "size", 9),
+    "counts": lambda poll: poll.counts.update(["eve"]),
+    "latest": lambda poll: poll.latest.clear(),
+    "places": lambda poll: poll.places["ada"].append(9),
+}
+
+
+@pytest.mark.parametrize("name", HIDDEN_CHANGES)
+def test_change_of_a_derived_slot_or_collection_is_refused_if_its_object_also_changes(name):
+    def change(box):
+        box.held.votes.append("bob")
+        HIDDEN_CHANGES[name](box.held)
+
+    assert f"`{name}` would be lost" in Box(Poll, Poll(["ada"])).change(change).detail[1]
+
+
+def test_lookup_in_a_derived_defaultdict_is_no_change():
+    box = Box(Poll, Poll(["ada"]))
+
+    assert box.change(lambda box: box.held.places["eve"]) == "[]"
+    assert box.change(lambda box: box.held.places["eve"] or box.held.votes.append("bob")) == "None"
+
+
+@dataclass
+class Tally:
+    votes: list[str]
+
+    def __post_init__(self):
+        self.by_town = defaultdict(lambda: defaultdict(Decimal))
+        for vote in self.votes:
+            self.by_town["Rome"][vote] += 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("town", ["Rome", "Oslo"])
+def test_only_a_lookup_is_no_change_in_a_derived_defaultdict_with_its_own_factory(town):
+    def change(box):
+        box.held.votes.append("bob")
+        box.held.by_town[town]["eve"] += 1
+
+    box = Box(Tally, Tally(["ada"]))
+
+    assert box.change(lambda box: bool(box.held.by_town[town]["eve"])) == "False"
+    assert box.change(lambda box: box.held.by_town[town]["eve"] or box.held.votes.append("bob")) == "None"
+    assert "`by_town` would be lost" in box.change(change).detail[1]
+
+
+def test_running_total_may_differ_from_the_derived_one_by_rounding():
+    def change(box):
+        for weight in 0.1, 0.2, 0.3:
+            box.held.weights.append(weight)
+            box.held.weight += weight
+
+    assert Box(Team, Team([], [])).change(change) == "None"
 
 
 def test_initial_value_is_converted():

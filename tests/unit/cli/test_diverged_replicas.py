@@ -35,7 +35,7 @@ def nodes(aegis, request, tmp_path, monkeypatch, small_segments):
 
 def on_store(db, use):
     """Call `use` on the node's own thread, with the store of its last group."""
-    replicas = db.node.engine.replicas
+    replicas = db.node.groups.replicas
     return db._thread.call_function(lambda: (rows := replicas[max(replicas)].commands.parts.rows) and use(rows.store))
 
 
@@ -58,7 +58,7 @@ def outvote(nodes, directory):
 @pytest.mark.parametrize("nodes", [None, 1], indirect=True)
 def test_only_an_admin_chooses_the_right_copy(aegis, nodes, monkeypatch):
     admin, writer = nodes["n1"].add_user("root", "admin"), nodes["n1"].add_user("shop", "write")
-    shard = ["--shard", str(nodes["n1"].shard_of("key"))] if nodes["n1"].node.engine.is_sharded else []
+    shard = ["--shard", str(nodes["n1"].shard_of("key"))] if nodes["n1"].node.groups.is_sharded else []
     monkeypatch.setenv("AEGIS_TOKEN", admin)
     assert aegis("cluster", "choose-copy", "n2", *shard).code == exit_codes.CONFLICT
     damage(nodes["n1"], b"one")

@@ -649,7 +649,7 @@ def test_key_without_an_entry_keeps_the_indexes_built(db, save, users, mistake):
     db.put("users/next_id", "6") if mistake == "changed" else db.delete("users/next_id")
 
     for told in (undo("--dry-run"), undo()):
-        assert ("unbuilt" in told, "check_indexes(repair=True): 'users/next_id'" in told) == (False, True)
+        assert "unbuilt" not in told
 
     assert (owners(users), db.get("users/next_id").value) == ("abcd", b"5")
 
@@ -775,7 +775,7 @@ def test_position_of_an_unfinished_build_is_not_copied(db, save, users):
 
 @pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
-def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_records(db, save):
+def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_marks_unchecked_records(db, save):
     values = [True, 7, 0.1, Decimal("1.50"), "a\0", UUID(int=1), datetime(2020, 1, 2, tzinfo=UTC), date.min, b"raw"]
     collections = []
     for value in values:
@@ -792,8 +792,7 @@ def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_
     told = undo()
 
     assert [rows.count(the_field=value) for rows, value in zip(collections, values, strict=True)] == [1] * len(values)
-    assert "2 keys whose copied index entries can't be checked" in told
-    assert "check_indexes(repair=True): 'bytes/none', 'bytes/set'" in told
+    assert MARKS_NOTE in told
 
 
 @pytest.mark.long
@@ -1175,15 +1174,16 @@ def exported(aegis, db, users):
 
 @pytest.mark.long
 @with_and_without_shards
-def test_copied_index_is_built_but_not_registered(aegis, db, users, exported, tmp_path):
+def test_copied_index_notices_a_later_write_without_entries(aegis, db, users, exported, tmp_path):
     base = INDEX_ROOT.decode() + "users/\0city:str\0"
     upkeep = [{"key": base + name, "value": "00 "} for name in ("build", "cursor", "cursor-left")]
 
     assert aegis("import", write_lines(tmp_path / "in.jsonl", *upkeep, *exported)).code == exit_codes.OK
 
-    assert (states(db), db.get_many([line["key"] for line in upkeep])) == ({b""}, [None] * 3)
+    assert (states(db), db.get_many([line["key"] for line in upkeep])) == ({MARKED}, [None] * 3)
     assert owners(users) == "abcd"
     db.put("users/e", json.dumps(user_line("e")["value"]))
+    assert owners(users, "ae") == "ae"
     users.build_indexes()
     assert (states(db), owners(users, "ae")) == ({SEALED}, "ae")
 
@@ -1207,7 +1207,7 @@ def test_copy_leaves_an_index_alone_that_the_target_has_registered(
 
 
 @pytest.mark.long
-def test_copy_of_a_marked_index_stays_unbuilt_if_its_entries_cannot_be_checked(aegis, db, tmp_path):
+def test_copy_finds_a_record_whose_stale_entry_cannot_be_checked(aegis, db, tmp_path):
     rows = db.collection("rows/", User, codec=MSGPACK, indexes=[Index("email")])
     rows.build_indexes()
     rows.put("a", User("old"))
@@ -1215,10 +1215,22 @@ def test_copy_of_a_marked_index_stays_unbuilt_if_its_entries_cannot_be_checked(a
     assert aegis("export", file := str(tmp_path / "all.jsonl")).code == exit_codes.OK
     db.delete_range(start="\0")
 
-    assert "stays unbuilt until you call build_indexes()" in aegis("import", file).err
+    assert MARKS_NOTE in aegis("import", file).err
+
+    assert owners(rows, "a") == "a"
+
+
+@pytest.mark.long
+@with_unregistered_indexes
+def test_record_that_lacks_its_entry_in_the_backup_makes_an_unregistered_index_unbuilt(db, save, users):
+    db.put("users/e", json.dumps(user_line("e")["value"]))
+    undo = save()
+    db.delete("users/e")
+
+    assert "marked as unbuilt" in undo()
 
     with pytest.raises(IndexNotReady):
-        owners(rows)
+        owners(users, "e")
 
 
 @pytest.mark.long

@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 
+import aegis_replication.sync
 from aegis_replication._server.assembly import make_node, open_storage
 from aegis_replication.cli import exit_codes
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config
+from aegis_replication.errors import ConfigError
 from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -79,6 +81,37 @@ def test_new_data_directory_stays_in_the_working_directory(file):
 
     assert config.node.data == "x"
     assert str(Path("etc/x")) in path_warnings(config)[0]
+
+
+def test_node_whose_data_is_beside_the_file_refuses_to_start_in_a_new_directory(file):
+    file.write_text(f'{BOOTSTRAP}[node]\ndata = "x"')
+    open_storage("etc/x", "aegis", load_config(file).node_id).close()
+
+    with pytest.raises(ConfigError, match="has the data of node"):
+        load_node_config(file, {})
+    with pytest.raises(ConfigError, match="has the data of node"):
+        aegis_replication.sync.open(config=file)
+
+    assert not Path("x").exists()
+
+
+def test_unrelated_directory_of_the_same_name_does_not_replace_the_data_beside_the_file(file):
+    file.write_text(f'{BOOTSTRAP}[node]\ndata = "x"')
+    open_storage("etc/x", "aegis", "n1").close()
+    Path("x").mkdir()
+
+    with pytest.raises(ConfigError, match="has the data of node"):
+        load_node_config(file, {})
+
+    open_storage("x", "aegis", "n1").close()
+    assert load_node_config(file, {}).node.data == "x"
+
+
+def test_data_of_another_node_beside_the_file_is_no_obstacle(file):
+    file.write_text(f'{BOOTSTRAP}[node]\ndata = "x"')
+    open_storage("etc/x", "aegis", "other").close()
+
+    assert load_node_config(file, {}).node.data == "x"
 
 
 def test_omitted_cluster_and_node_names_come_from_the_data_directory(file):

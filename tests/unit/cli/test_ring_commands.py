@@ -153,3 +153,17 @@ def test_plan_takes_lines_in_place_of_repeated_arguments(aegis):
 
     assert [share["node"] for share in ran.json["shares"]] == ["c", "d", "e"]
     assert aegis(*plan, "a", "").code != exit_codes.OK
+
+
+@pytest.mark.parametrize("nodes", ["n1@weight=1,5", "n0,n1@zone=eu@weight=1,5,n2", "n1@weight=1,5@zone=eu;n2"])
+def test_decimal_comma_in_a_list_of_nodes_is_refused(aegis, nodes):
+    ran = aegis("ring", "plan", "--nodes", nodes)
+
+    assert ran.code != exit_codes.OK
+    assert "write weight=1.5" in ran.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", ["1@weight=2,5", "n1@weight=2;5", "n1@weight=2\n5", "10.0.0.1@weight=2,10.0.0.2"])
+def test_node_after_a_weight_may_begin_with_a_digit(aegis, nodes):
+    assert aegis("ring", "plan", "--nodes", nodes, "-o", "json").json["node_count"] == 2

@@ -11,7 +11,7 @@ from aegis_replication import sync
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication._server.storage_engines import handlers
+from aegis_replication._server.engines import handlers
 from aegis_replication.cli import exit_codes
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.state_machine._sql_query import SqlQuery
@@ -20,7 +20,7 @@ from aegis_replication.storage_engine import Command, StorageEngine, handles
 from tests.support.free_ports import addresses
 from tests.support.sqlite_clusters import Scripted, query, scripted
 from tests.support.sqlite_files import contents, write
-from tests.support.sqlite_votes import Count, Vote, Votes
+from tests.support.sqlite_votes import Count, SplittableVotes, Vote, Votes
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -97,7 +97,7 @@ def test_sql_prints_any_value_safely(aegis, serve, engine):
 
 
 def test_sql_names_the_shard_of_each_row(aegis, serve):
-    db = serve(Votes, shards=2)
+    db = serve(SplittableVotes, shards=2)
     db.call(Vote("tea"))
 
     assert aegis("sql", "select * from votes", "-o", "json").json == [
@@ -168,7 +168,7 @@ def test_nodes_of_the_previous_release_refuse_sql_but_can_be_exported(aegis, ser
 
 @pytest.mark.parametrize("shards", [None, 2])
 def test_only_an_admin_may_run_sql_or_export(aegis, serve, shards, monkeypatch, tmp_path):
-    db = serve(Votes, shards=shards)
+    db = serve(SplittableVotes if shards else Votes, shards=shards)
     admin = db.add_user("root", "admin")
     monkeypatch.setenv("AEGIS_TOKEN", admin)
     assert aegis("sql", "select 1").code == 0

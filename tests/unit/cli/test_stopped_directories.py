@@ -84,9 +84,9 @@ def test_wal_verify_reports_damage_and_exits_with_code_1(aegis, directory):
     assert ran.code == exit_codes.ERROR, ran.out
     assert ran.json["damaged"] is True, ran.out
     assert ran.json["findings"][0]["path"] == str(segment)
-    table = aegis("wal", "verify", str(directory)).out  # a long path is folded in its column
+    table = aegis("wal", "verify", str(directory)).out
     assert "checksum" in table
-    assert segment.stem[:5] in table
+    assert str(segment) in table
 
 
 def test_snapshot_dump_prints_keys_in_the_import_format(aegis, directory):

@@ -14,7 +14,7 @@ import pytest
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication.cli.progress import BarProgress
 from aegis_replication.cli.reading import read_lines
-from aegis_replication.cli.streams import BATCH_ITEMS_MAX, BATCHES_MAX, ReadAhead, read_up_to, write_all
+from aegis_replication.cli.streams import BATCH_ITEMS_MAX, BATCHES_MAX, CHUNK_BYTES, ReadAhead, read_up_to, write_all
 
 
 @pytest.fixture(params=["blocking", pytest.param("non-blocking", marks=pytest.mark.posix("needs select on a pipe"))])
@@ -27,8 +27,10 @@ def pipe(request):
         yield source, sink
 
 
-async def test_lines_arrive_while_the_pipe_pauses(pipe):
+@pytest.mark.parametrize("is_seekable", [False, True])  # as a pipe claims to be on Windows
+async def test_lines_arrive_while_the_pipe_pauses(pipe, is_seekable):
     source, sink = pipe
+    source.seekable = lambda: is_seekable
     sink.write(b"key,value\na,1\nb,2\nc")
     lines = ReadAhead(source, lambda stream: read_lines(stream, "-", "csv"))
     lines.start()
@@ -64,6 +66,19 @@ async def test_read_ahead_is_bounded_and_in_order():
 
     assert taken == list(range(5000))
     assert parsed <= 5000 + (BATCHES_MAX + 1) * BATCH_ITEMS_MAX
+
+
+async def test_read_ahead_holds_few_large_items(tmp_path):
+    with (tmp_path / "large").open("w+b", buffering=0) as source:
+        source.truncate(20 * CHUNK_BYTES)
+        ahead = ReadAhead(source, lambda stream: iter(lambda: stream.read1(CHUNK_BYTES), b""))
+        ahead.start()
+
+        await ahead.take()
+        read_bytes = source.tell()
+        ahead.stop()
+
+    assert read_bytes <= (BATCHES_MAX + 3) * CHUNK_BYTES
 
 
 async def test_loop_runs_while_an_output_pipe_is_full(pipe):

@@ -2,7 +2,7 @@
 
 import copy
 import gc
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import aegis_replication as aegis
 
@@ -34,3 +34,16 @@ async def test_dropped_copy_leaves_its_client_open() -> None:
         gc.collect()
 
         assert await db.increment("count") == 2
+
+
+async def test_calls_follow_an_assignment_although_a_subclass_defines_the_timeout() -> None:
+    class Patient(aegis.Client):
+        timeout = 5
+
+    db = Patient(Mock(), ["n1"], timeout=7)
+    assert db.timeout == db._dispatcher.timeout == 7
+
+    db.timeout = 9
+
+    assert db._dispatcher.timeout == 9
+    await db.close()

@@ -56,7 +56,7 @@ async def test_keys_of_a_moved_shard_are_freed_incrementally(local: LocalCluster
         batch.put(key, b"")
     await batch.commit()
     await asyncio.sleep(0.2)
-    store = local.nodes["n1"].engine.replicas[2].state.store
+    store = local.nodes["n1"].groups.replicas[2].state.store
     assert len(store) == len(keys) > 2 * STEP_KEYS
 
     await cluster.move(2, "n1", "n4")
@@ -90,7 +90,7 @@ async def test_node_is_drained_resumed_and_decommissioned(local: LocalCluster, c
         await cluster.client.increment(key)
 
     assert await cluster.drain(node) != node
-    assert not any(replica.raft.is_leader for replica in local.nodes[node].engine.replicas.values())
+    assert not any(replica.raft.is_leader for replica in local.nodes[node].groups.replicas.values())
     assert (await cluster.node(node)).state == "draining"
 
     leaving = asyncio.create_task(cluster.decommission(node))

@@ -6,7 +6,7 @@ import os
 import pytest
 from django.core.management import call_command
 
-pytest.importorskip("django.tasks", reason="Django 6 needs Python 3.12")
+pytest.importorskip("django.tasks", reason="tasks need Django 6")
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")

@@ -3,37 +3,76 @@
 import sys
 from unittest.mock import Mock
 
+import django
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import ManagementUtility, execute_from_command_line
+from django.db.backends.signals import connection_created
 from django.test import override_settings
 
 from aegis_replication import testing
 from aegis_replication.contrib import client_for
-from aegis_replication.contrib.django import _settings, client
+from aegis_replication.contrib.django import client
 from aegis_replication.errors import Unusable
 
 pytestmark = pytest.mark.usefixtures("django_project")
 
+RUNNERS = ("django.test.runner", "django.core.management.commands.test")
 
-@pytest.mark.parametrize("sign", ["setting", "command", "loading", "pytest", None])
-def test_command_named_test_is_refused_unless_it_is_known_to_run_tests(sign, tmp_path, monkeypatch):
+
+@pytest.fixture
+def own_command(monkeypatch):
+    """Make the process look like `python -m shop test`."""
     monkeypatch.setattr(sys, "argv", ["/lib/shop/__main__.py", "test"])
-    monkeypatch.setattr(_settings.apps, "ready", sign != "loading")
-    for name in "test", "testserver":
-        monkeypatch.delitem(sys.modules, f"django.core.management.commands.{name}", raising=False)
-    if sign == "command":
-        monkeypatch.setitem(sys.modules, "django.core.management.commands.test", Mock())
+    for name in (*RUNNERS, "django.core.management.commands.testserver"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+
+
+@pytest.mark.usefixtures("own_command")
+@pytest.mark.parametrize("setting", [None, "memory://", "directory"])
+def test_own_command_named_test_is_refused(setting, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTEST_VERSION")
+    own = {"AEGIS_TEST_LOCATION": tmp_path / "tests" if setting == "directory" else setting} if setting else {}
+
+    with override_settings(AEGIS_LOCATION=tmp_path, **own), pytest.raises(ImproperlyConfigured, match="isn't Django's"):
+        client()
+
+
+@pytest.mark.usefixtures("own_command")
+@pytest.mark.parametrize("sign", [*RUNNERS, "pytest"])
+def test_command_named_test_that_has_a_runner_gets_the_tests_database(sign, tmp_path, monkeypatch):
     if sign != "pytest":
+        monkeypatch.setitem(sys.modules, sign, Mock())
         monkeypatch.delenv("PYTEST_VERSION")
 
-    with override_settings(
-        AEGIS_LOCATION=tmp_path, **({"AEGIS_TEST_LOCATION": "memory://"} if sign == "setting" else {})
-    ):
-        if sign:
-            assert client() is client_for("memory://")
-        else:
-            with pytest.raises(ImproperlyConfigured, match="this one isn't Django's"):
-                client()
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        assert client() is client_for("memory://")
+
+
+@pytest.mark.usefixtures("own_command")
+def test_module_that_djangos_command_line_loads_gets_the_tests_database(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTEST_VERSION")
+    clients = []
+    monkeypatch.setattr(django, "setup", lambda: clients.append(client()))
+    monkeypatch.setattr(ManagementUtility, "fetch_command", Mock())
+
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        execute_from_command_line()
+
+        monkeypatch.setitem(sys.modules, RUNNERS[1], Mock())
+        assert clients == [client_for("memory://")]
+
+
+def test_connection_to_a_test_database_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch):
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        with monkeypatch.context() as before_tests:
+            before_tests.delenv("PYTEST_VERSION")
+            early = client()
+
+        connection_created.send(sender=object, connection=Mock())
+
+        with pytest.raises(Unusable):
+            early.count()
 
 
 def test_pytest_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch):

@@ -115,7 +115,7 @@ def test_site_has_its_own_sessions():
             assert SessionStore(key).load() == {}
 
 
-def test_session_in_a_shared_directory_is_loaded_without_a_request_until_it_changes(tmp_path):
+def test_session_in_a_shared_directory_is_loaded_by_a_request_because_it_can_expire(tmp_path):
     with override_settings(AEGIS_TEST_LOCATION=str(tmp_path / "data")):
         session = saved(cart=["tea"])
         for _ in range(READS_PER_CHECK + 1):
@@ -123,6 +123,6 @@ def test_session_in_a_shared_directory_is_loaded_without_a_request_until_it_chan
         before = client()._inner._repeated_reads
 
         assert SessionStore(session.session_key)["cart"] == ["tea"]
-        assert client()._inner._repeated_reads == before + 1
+        assert client()._inner._repeated_reads == before
         session.delete()
         assert SessionStore(session.session_key).load() == {}

@@ -25,7 +25,7 @@ from aegis_replication.contrib.django.management.commands import aegis_worker
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import until
 
-django_tasks = pytest.importorskip("django.tasks", reason="Django 6 needs Python 3.12")
+django_tasks = pytest.importorskip("django.tasks", reason="tasks need Django 6")
 
 from django.tasks import signals  # noqa: E402
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist  # noqa: E402
@@ -402,6 +402,40 @@ def test_cancelled_task_has_failed(tasks):
 
     assert (refreshed(cancelled).status, refreshed(waiting).status) == ("FAILED", "READY")
     assert "cancelled" in cancelled.errors[0].traceback
+
+
+@pytest.mark.parametrize("finder", ["reader", "worker"])
+def test_only_records_of_a_cancelled_task_begin_to_expire(tasks, finder):
+    cancelled, _ = tasks.add.enqueue(1), tasks.add.enqueue(2)
+    deferred = tasks.add.using(run_after=timezone.now() + timedelta(days=9)).enqueue(3)
+    backend = cancelled.task.get_backend()
+    client().queue("django.default.default", str).cancel(cancelled.id)
+
+    work() if finder == "worker" else cancelled.refresh()
+
+    assert [80_000 < client().ttl(key) <= 86_400 for key in backend._keys(cancelled.id)] == [True, True]
+    assert client().ttl(backend._keys(deferred.id)[0]) == float("inf")
+    assert (refreshed(cancelled).status, refreshed(deferred).status) == ("FAILED", "READY")
+
+
+def test_unreadable_record_of_another_task_does_not_stop_a_worker(tasks):
+    results = [tasks.add.enqueue(1), tasks.add.enqueue(2)]
+    client().put(results[0].task.get_backend()._keys("other")[0], '{"unknown": 1}')
+
+    work()
+
+    assert [refreshed(each).status for each in results] == ["SUCCESSFUL"] * 2
+
+
+def test_result_that_was_stored_for_ever_is_not_taken_for_a_cancelled_task(tasks):
+    with with_backend(OPTIONS={"result_ttl": None}):
+        result = tasks.add.enqueue(1)
+        work()
+    backend = result.task.get_backend()
+
+    backend._expire(result.id)  # as a search does if its page ends between the task's keys
+
+    assert client().ttl(backend._keys(result.id)[0]) == float("inf")
 
 
 def test_task_whose_job_has_another_id_is_ready(tasks):

@@ -14,7 +14,7 @@ import aegis_replication as aegis
 from aegis_replication.storage_engine import Command, ShardKey, handles
 from aegis_replication.testing import check_machine
 from tests.support.orm import Empty, Tag, Tags, in_session
-from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query  # noqa: F401
+from tests.support.sqlite_clusters import _engines_in_virtual_time, command, declared, in_virtual_time, query  # noqa: F401
 from tests.support.sqlite_recorded import deployment
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -51,6 +51,31 @@ async def test_rollbacks_and_savepoints_of_a_session_leave_the_same_rows_on_all_
         await it.db.call(write(handler))
 
         assert await it.rows("tags") == [(name,) for name in "abcd"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "invalidate",
+    [
+        Session.invalidate,
+        lambda session: session.connection().connection.invalidate(),
+        lambda session: (session.connection().detach(), session.invalidate()),
+        lambda session: (session.connection().connection.close(), session.invalidate()),
+    ],
+    ids=["session", "connection of the pool", "after detach", "after close"],
+)
+@in_virtual_time
+async def test_invalidated_session_leaves_none_of_its_uncommitted_rows(invalidate):
+    def handler(engine):
+        with suppress(sa.exc.SQLAlchemyError), engine.session() as session:
+            session.add(Tag(name="lost"))
+            session.flush()
+            invalidate(session)
+
+    async with deployment(Tags) as it:
+        await it.db.call(command(handler))
+
+        assert await it.rows("tags") == []
 
 
 def opens_a_second_connection(session):
@@ -181,7 +206,7 @@ async def test_sessions_work_in_batches_transactions_and_backups(tmp_path):
         await it.db.backup(tmp_path / "backup")
 
     await aegis.restore(tmp_path / "backup", tmp_path / "restored", cluster="restored")
-    async with aegis.open(tmp_path / "restored", cluster="restored", state_machine=Batches) as db:
+    async with aegis.open(tmp_path / "restored", cluster="restored", state_machine=declared(Batches)) as db:
         assert sorted(name for part in await db.query_all(names) for name in part) == [*"abcdefgh"]
 
 
@@ -209,7 +234,54 @@ async def test_session_uses_the_shard_whatever_its_sessionmaker_binds():
         assert await it.rows("tags") == [("a",)]
 
 
+@pytest.mark.long
+@in_virtual_time
+async def test_session_whose_get_bind_chooses_another_database_is_refused():
+    Tag.__table__.create(other := sa.create_engine("sqlite://", poolclass=sa.StaticPool))
+
+    class Routing(Session):
+        def get_bind(self, *args, **kwargs):
+            return other if self.info.get("is_routed") else super().get_bind(*args, **kwargs)
+
+    async with deployment(type("Routed", (Tags,), {"session_class": Routing}), size=1) as it:
+        await it.db.call(add("a"))
+        with pytest.raises(aegis.InvalidCommand, match="chooses another database"):
+            await it.db.call(write(lambda session: session.info.update(is_routed=True) or session.add(Tag(name="b"))))
+
+        assert await it.rows("tags") == [("a",)]
+    with other.connect() as connection:
+        assert not connection.execute(sa.select(Tag.name)).all()
+    other.dispose()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_made_for_it", [True, False])
+@in_virtual_time
+async def test_plain_session_that_is_bound_to_another_database_is_refused(is_made_for_it):
+    Tag.__table__.create(other := sa.create_engine("sqlite://", poolclass=sa.StaticPool))
+    members = {"session_class": staticmethod(lambda **_: Session(other))} if is_made_for_it else {}
+
+    def add_there(session):
+        session.bind_mapper(Tag, other)
+        session.add(Tag(name="a"))
+
+    async with deployment(type("Bound", (Tags,), members), size=1) as it:
+        with pytest.raises(aegis.InvalidCommand, match="chooses another database"):
+            await it.db.call(add("a") if is_made_for_it else write(add_there))
+
+    with other.connect() as connection:
+        assert not connection.execute(sa.select(Tag.name)).all()
+    other.dispose()
+
+
 @in_virtual_time
 async def test_reflection_omits_the_tables_of_the_node():
     async with deployment(Tags, size=1) as it:
         assert await it.db.call(write(lambda session: sa.inspect(session.bind).get_table_names())) == ["tags"]
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_command_can_ask_for_the_names_of_the_schemas():
+    async with deployment(Tags, size=1) as it:
+        assert await it.db.call(write(lambda session: sa.inspect(session.bind).get_schema_names())) == ["main"]

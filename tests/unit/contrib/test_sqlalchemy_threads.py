@@ -12,7 +12,7 @@ import aegis_replication as aegis
 from aegis_replication._base import timed_thread
 from aegis_replication.contrib import sqlalchemy
 from tests.support.orm import Empty, add_revision, upgrade
-from tests.support.sqlite_clusters import query
+from tests.support.sqlite_clusters import declared, query
 from tests.support.waiting import HUNG_SECONDS
 
 
@@ -22,7 +22,7 @@ async def test_concurrent_upgrades_change_only_their_own_shards(tmp_path, reques
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(1e-4)
 
-    async with aegis.open(shards=8, state_machine=Empty, timeout=HUNG_SECONDS) as db:
+    async with aegis.open(shards=8, state_machine=declared(Empty), timeout=HUNG_SECONDS) as db:
         assert await db.call_all(upgrade(tmp_path)) == [["r1"]] * 8
         assert await db.query_all(query("select count(*) from sqlite_schema where name glob 't*'")) == [[[20]]] * 8
 

@@ -56,6 +56,20 @@ EDITS = {
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("name", ["random", "typed", "typed backwards", "among tombstones"])
+def test_cost_of_the_delta_of_one_edit_does_not_grow(name):
+    kind, edit = EDITS[name]
+    here, there = kind("a"), kind("b")
+
+    def step(number):
+        for source, target in (here, there), (there, here):
+            edit(source, number)
+            target.merge(source.delta(target.context()))
+
+    assert growth(step) < 1.5
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", EDITS)
 def test_cost_of_concurrent_edits_does_not_grow(name):
     kind, edit = EDITS[name]

@@ -24,7 +24,7 @@ def traversed(text, seen):
             erased.update(CausalContext.of_runs(entry.targets).dots())
         elif (actor, number) in seen:
             for at, character in enumerate(entry.content, number):
-                nodes[actor, at] = character, (entry[:2] if at == number else ((actor, at - 1), RIGHT))
+                nodes[actor, at] = character, ((entry.parent, entry.side) if at == number else ((actor, at - 1), RIGHT))
     for dot, (_, place) in sorted(nodes.items()):
         children[(ROOT, RIGHT) if place[0] in seen and place[0] not in nodes else place].append(dot)
 
@@ -78,6 +78,20 @@ def test_text_equals_traversal_of_its_tree_however_old_its_read_contexts_are(see
     monkeypatch.setattr(fugue, "_REWOUND_DOTS_MAX", -1)
 
     assert run_history(seed) == rewound
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
+def test_order_is_the_same_however_many_edits_arrive_between_two_reads(seed, monkeypatch):
+    monkeypatch.setattr(fugue, "_SPANS_INSERTED_MIN", 11)
+    random, deltas, reader = Random(seed), run_history(seed), ORMap()
+    random.shuffle(deltas)
+
+    for delta in deltas:
+        reader.merge(delta)
+        if random.random() < 0.1 or delta is deltas[-1]:
+            expected = traversed(text_in(reader), reader.context())
+            assert text_in(reader).value() == text_in(reader.copy()).value() == expected, seed
 
 
 def test_insert_appears_once_its_missing_parent_is_known_to_be_removed():

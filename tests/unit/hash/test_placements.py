@@ -5,6 +5,7 @@ import sys
 import zlib
 from collections import Counter
 from enum import Enum, StrEnum
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -379,7 +380,7 @@ def test_jump_hash_can_remove_only_its_last_node() -> None:
 def test_hash_function_can_be_given_by_name_or_object() -> None:
     with pytest.raises(UnknownHashFunction, match=r"'md4'.*xxh3_64"):
         HashRing(hash_function="md4")
-    own = HashFunction("own", lambda key: len(key) << 60)
+    own = HashFunction("own", lambda key: len(key) << 58)
     for wrong in (
         HashFunction("negative", lambda key: -1),
         HashFunction("wide", lambda key: 1 << 64),
@@ -542,10 +543,43 @@ def test_subclass_that_overrides_a_method_is_not_decoded_as_its_base(algorithm: 
     assert pinned.from_bytes(pinned.to_bytes()) == pinned.from_bytes(base().to_bytes()) == pinned
 
 
-@pytest.mark.parametrize("digest", [zlib.crc32, lambda key: -zlib.crc32(key) << 31], ids=["narrow", "signed"])
-def test_hash_function_that_misses_the_unsigned_64_bit_range_warns(digest: Any) -> None:
+@pytest.mark.parametrize("digest", [lambda key: -zlib.crc32(key) << 31, lambda key: zlib.crc32(key) << 40])
+def test_signed_or_wide_hash_function_is_refused(digest: Any) -> None:
+    with pytest.raises(UnknownHashFunction, match="64-bit"):
+        HashRing(hash_function=HashFunction("own", digest))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
+@pytest.mark.parametrize("algorithm", sorted(ALGORITHMS.keys() - {"ketama"}))
+def test_narrow_hash_function_is_refused_unless_it_balances_the_keys(algorithm: str) -> None:
+    make = partial(ALGORITHMS[algorithm], nodes=list("abcd"), hash_function=HashFunction("own", zlib.crc32))
+
+    if algorithm in ("maglev", "multi_probe", "bounded_load"):
+        with pytest.raises(UnknownHashFunction, match="64-bit"):
+            make()
+    else:
+        assert max(Counter(map(make().get_node, map("k{}".format, range(800)))).values()) < 300
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
+@pytest.mark.parametrize("algorithm", ["maglev", "multi_probe", "bounded_load"])
+def test_hash_function_without_the_sign_bit_balances_the_keys(algorithm: str) -> None:
+    positive = HashFunction("own", lambda key: HASH_FUNCTIONS["xxh64"].digest(key) >> 1)
+
+    placement = ALGORITHMS[algorithm](nodes=list("abcd"), hash_function=positive)
+
+    assert max(Counter(map(placement.get_node, map("k{}".format, range(800)))).values()) < 320
+
+
+def test_saved_placement_with_a_narrow_hash_function_loads_with_a_warning() -> None:
+    saved = MaglevHash(401, nodes=["n1"], hash_function=HashFunction("own", HASH_FUNCTIONS["xxh64"].digest)).to_bytes()
+
     with pytest.warns(RuntimeWarning, match="64-bit"):
-        MaglevHash(hash_function=HashFunction("own", digest))
+        loaded = placement_from_bytes(saved, hash_functions=[HashFunction("own", zlib.crc32)])
+
+    assert loaded.to_bytes() == saved
 
 
 def test_hash_function_may_accept_only_some_keys() -> None:

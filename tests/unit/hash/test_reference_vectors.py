@@ -248,7 +248,7 @@ def test_bytes_of_another_algorithm_are_refused() -> None:
 
 @pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_from_bytes_requires_custom_hash_function_to_be_supplied() -> None:
-    own = HashFunction("own", lambda key: len(key) << 60)
+    own = HashFunction("own", lambda key: len(key) << 58)
     encoded = HashRing(nodes=["n1", "n2"], hash_function=own).to_bytes()
 
     with pytest.raises(UnknownHashFunction, match="own"):

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._keys import machine as key_value
 from aegis_replication._keys.store import divided_rows

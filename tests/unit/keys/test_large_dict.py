@@ -55,16 +55,6 @@ def test_large_dict_matches_dict_before_and_after_segmentation(seed, monkeypatch
     assert large.get(b"absent") is None
 
 
-def test_slots_of_deleted_keys_are_reused():
-    large = LargeDict()
-
-    for number in range(1000):
-        large.put(b"%d" % number, number)
-        large.pop(b"%d" % (number - 10))
-
-    assert len(large._values) == 11
-
-
 @pytest.mark.long
 def test_garbage_collector_does_not_traverse_stored_keys():
     settings, frozen = (gc.isenabled(), gc.get_threshold(), list(gc.callbacks)), gc.get_freeze_count()

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import is_locked

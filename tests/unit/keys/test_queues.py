@@ -4,7 +4,7 @@ from types import GeneratorType
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
 from aegis_replication._keys.queues import (
     CLAIM_COST_MAX,

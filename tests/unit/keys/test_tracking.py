@@ -8,8 +8,8 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from aegis_replication._core.coordination.server import polls
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys import polls
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import is_locked

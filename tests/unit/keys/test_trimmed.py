@@ -5,7 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._keys.coordination import trimmed
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands as kv

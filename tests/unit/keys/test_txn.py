@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._keys.coordination import txn_plan
 from aegis_replication._keys.coordination.selector import Selector
 from aegis_replication._keys.coordination.txn_plan import TxnPlan

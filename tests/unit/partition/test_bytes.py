@@ -5,6 +5,7 @@ import subprocess
 import sys
 import zlib
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from uuid import UUID
 
 import msgspec
@@ -125,9 +126,8 @@ def test_equal_strategies_are_equal_and_hash_alike() -> None:
     assert PartitionMap(RangeStrategy("id")).split(0, PartitionKey(1)) != PartitionMap(RangeStrategy("id"))
 
 
-@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_decoding_requires_custom_hash_function_to_be_supplied() -> None:
-    own = HashFunction("length", len)
+    own = HashFunction("length", lambda key: 1 << 63 | len(key))
     strategy = HashStrategy("id", 4, hash_function=own)
 
     with pytest.raises(UnknownHashFunction, match="'length'"):
@@ -218,10 +218,12 @@ def test_subclass_is_encoded_only_if_it_overrides_no_method() -> None:
             each.to_bytes()
 
 
-def test_strategies_warn_of_a_32_bit_hash_function() -> None:
-    narrow = HashFunction("crc32", zlib.crc32)
+@pytest.mark.parametrize("make", [HashStrategy, partial(CompositeStrategy, "a", "b")], ids=["hash", "composite"])
+def test_strategy_refuses_a_32_bit_hash_function_unless_it_was_saved(make) -> None:
+    narrow = HashFunction("own", zlib.crc32)
+    saved = make(hash_function=HashFunction("own", lambda key: zlib.crc32(key) << 32)).to_bytes()
 
+    with pytest.raises(UnknownHashFunction, match="64-bit"):
+        make(hash_function=narrow)
     with pytest.warns(RuntimeWarning, match="64-bit"):
-        assert HashStrategy(hash_function=narrow).partition_for_key("x") == 0
-    with pytest.warns(RuntimeWarning, match="64-bit"):
-        CompositeStrategy("a", "b", hash_function=narrow)
+        assert strategy_from_bytes(saved, hash_functions=[narrow]).to_bytes() == saved

@@ -8,10 +8,12 @@ from contextlib import closing
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._base.divergence import Diverged
 from aegis_replication._core.replica import snapshot_flow
 from aegis_replication._core.replica.machine_parts import MachineParts
-from aegis_replication._server.storage_engines.directories import EngineDirectories
+from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication.errors import DiskFailed
+from aegis_replication.sqlite._replaying import ReplayingConnection
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.storage import snapshots
 from aegis_replication.storage.backup_file import BackupReader
@@ -56,7 +58,7 @@ def kept_rows(directory, node):
 
 
 def is_fetching(cluster, node):
-    return any(replica.raft.repair.lacks_state for replica in cluster.nodes[node].engine.replicas.values())
+    return any(replica.raft.repair.lacks_state for replica in cluster.nodes[node].groups.replicas.values())
 
 
 async def fill(cluster, db):
@@ -221,8 +223,8 @@ async def test_the_operator_chooses_among_three_different_copies(tmp_path, place
     async with running(size=3, directory=tmp_path, shards=shards) as (cluster, db):
         await db.call_all(command("insert into t values ('right')"))
         await asyncio.sleep(0.4)
-        group = max(cluster.nodes["n1"].engine.replicas)
-        nodes = sorted(cluster.nodes, key=lambda each: not cluster.nodes[each].engine.replicas[group].raft.is_leader)
+        group = max(cluster.nodes["n1"].groups.replicas)
+        nodes = sorted(cluster.nodes, key=lambda each: not cluster.nodes[each].groups.replicas[group].raft.is_leader)
         right = nodes.pop(place)
         for node in nodes:
             damage(tmp_path, node, node)
@@ -336,6 +338,28 @@ async def test_a_replica_that_cannot_reproduce_a_write_takes_the_leaders_rows(tm
             assert tables_in(file_of(tmp_path, node))["t"] == [tuple(row) for [row] in results]
         assert not any(each.repair for each in statuses(cluster))
         assert [] in [rows for node in cluster.nodes for rows in kept_rows(tmp_path, node)]
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+@in_virtual_time
+async def test_followers_that_cannot_reproduce_a_kept_dry_run_take_the_leaders_rows(tmp_path, monkeypatch, shards):
+    replay, failed = ReplayingConnection.replay, set()
+
+    def replay_unless_odd(db, changes):
+        if b"'odd'" in bytes(changes):
+            failed.add(db)
+            raise Diverged("the leader's statements write other rows here")
+        replay(db, changes)
+
+    monkeypatch.setattr(ReplayingConnection, "replay", replay_unless_odd)
+    async with running(size=3, directory=tmp_path, shards=shards) as (cluster, db):
+        for value in "first", "odd", "last":
+            await db.call_all(command(f"insert into t values ('{value}')"))
+            await asyncio.sleep(3)
+
+        assert len(failed) == 2
+        for node in cluster.nodes:
+            assert tables_in(file_of(tmp_path, node))["t"] == [("first",), ("odd",), ("last",)]
 
 
 @in_virtual_time

@@ -11,7 +11,7 @@ from tests.support.virtual_time import run
 
 
 def count_led_groups(node):
-    return sum(replica.raft.is_leader for replica in node.engine.replicas.values())
+    return sum(replica.raft.is_leader for replica in node.groups.replicas.values())
 
 
 def test_transfer_leader_without_target_skips_a_drained_node():

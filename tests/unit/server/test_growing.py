@@ -186,7 +186,7 @@ async def test_node_that_gave_up_its_bootstrap_to_join_does_not_vote_in_that_of_
     member = aegis.open(**arguments)._member
 
     node = await member.start(joins_later=True)
-    may_vote = node.engine.bootstrap_guard.may_elect(1, float("inf"), is_known=False)
+    may_vote = node.groups.bootstrap_guard.may_elect(1, float("inf"), is_known=False)
     await member.stop()
 
     assert not may_vote

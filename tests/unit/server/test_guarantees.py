@@ -272,8 +272,8 @@ async def test_no_write_fails_or_repeats_while_the_leader_is_replaced_by_a_new_n
 @pytest.mark.promise("A cluster rejects a node that could corrupt its data")
 @story(3)
 async def test_member_whose_data_is_from_another_cluster_is_refused(cluster, db):
-    leader, name = cluster.nodes[cluster.leader].engine, followers(cluster)[0]
-    own = cluster.nodes[name].engine.peer_info
+    leader, name = cluster.nodes[cluster.leader].groups, followers(cluster)[0]
+    own = cluster.nodes[name].groups.peer_info
 
     foreign = replace(own, origin=leader.origin + 1)
 

@@ -253,9 +253,9 @@ def test_joined_leader_knows_the_address_of_a_founder_that_is_down(cluster):
 
             await nodes.db.transfer_leader("n4")
 
-            assert nodes.members["n4"].node.engine.peer_addresses["n3"] == address_of("n3")
-            engine = nodes.members["n1"].node.engine
-            assert [each for each in engine.replicas.values() if each.raft.configuration.addresses] == [engine.home]
+            assert nodes.members["n4"].node.groups.peer_addresses["n3"] == address_of("n3")
+            groups = nodes.members["n1"].node.groups
+            assert [each for each in groups.replicas.values() if each.raft.configuration.addresses] == [groups.home]
 
     run(main())
 

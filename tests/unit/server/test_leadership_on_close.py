@@ -30,11 +30,11 @@ async def until(condition):
 
 
 def led_groups(node):
-    return [group for group, replica in [*node.engine.replicas.items()] if replica.raft.is_leader]
+    return [group for group, replica in [*node.groups.replicas.items()] if replica.raft.is_leader]
 
 
 def leader_of(node, group):
-    replica = node.engine.replicas.get(group)
+    replica = node.groups.replicas.get(group)
     return replica and replica.raft.leader
 
 
@@ -42,7 +42,7 @@ async def stable_leader(nodes):
     """Return the leader once all groups have one, and disable the timeouts: only a transfer can replace them."""
 
     def is_settled():
-        groups = {group for node in nodes for group in [*node.engine.replicas]}
+        groups = {group for node in nodes for group in [*node.groups.replicas]}
         views = {tuple(leader_of(node, group) for group in groups) for node in nodes}
         is_connected = all(len(node.peer_transport.connected()) == len(nodes) - 1 for node in nodes)
         return is_connected and len(views) == 1 and None not in views.pop()

@@ -19,9 +19,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Sharding, sync
 from aegis_replication._base import clock
+from aegis_replication._core.keys.shards.replica import ShardReplica
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.intents import Intent
 from aegis_replication._keys.footprints import locks_of
@@ -223,7 +223,7 @@ async def test_get_waits_for_a_prepared_lock(requests: list[int]) -> None:
     async with aegis.open(shards=1, **FAST) as db:
         await db.put("k", "v")
         await db.put("free", "v")
-        (shard,) = [each for each in db.node.engine.replicas.values() if isinstance(each, ShardReplica)]
+        (shard,) = [each for each in db.node.groups.replicas.values() if isinstance(each, ShardReplica)]
         prepare = Prepare(bytes(28), Batch((Put(b"k", b"w"),)))
         shard.state.intents.hold(Intent(prepare, 9, 0), locks_of(prepare))
 
@@ -242,7 +242,7 @@ async def test_get_never_shows_a_part_of_a_long_batch(monkeypatch: pytest.Monkey
     if is_mutant:
         monkeypatch.setattr(Replica, "readable_until_ms", lambda *_: inf)
     monkeypatch.setattr(local_reads, "READS_PER_PAUSE", 1)
-    monkeypatch.setattr("aegis_replication._core.engine.turn._TURN_MS", -1.0)
+    monkeypatch.setattr("aegis_replication._core.groups.turn._TURN_MS", -1.0)
     async with aegis.open(**FAST) as db:
         await db.put("other", "")
         keys = [b"%04d" % number for number in range(9000)]
@@ -323,7 +323,7 @@ async def test_shard_counts_and_samples_local_reads(requests: list[int], monkeyp
     monkeypatch.setattr("aegis_replication._core.sharding.load.WINDOW_PERIODS", inf)
     async with aegis.open(shards=1, **FAST) as db:
         await db.put("k", "v")
-        (shard,) = [each for each in db.node.engine.replicas.values() if isinstance(each, ShardReplica)]
+        (shard,) = [each for each in db.node.groups.replicas.values() if isinstance(each, ShardReplica)]
         meter = shard._meter
         meter.count, meter.next_sample, meter._stride = 0, 3, 1000
         assert [await is_local(db, requests) for _ in range(3)] == [True, True, False]

@@ -12,6 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import LocalCluster
+from aegis_replication._classes.member_programs import describe_commands, machine_names
 from aegis_replication.state_machine.base import FAILED, INVALID, Failure
 from aegis_replication.state_machine.commands import Delete, Get, Put
 from aegis_replication.state_machine.own import RESULT_BYTES_MAX, MachineFailed, OwnMachine
@@ -381,3 +382,70 @@ def test_replicas_agree_on_the_results_of_default_factories(tag, array_like):
         assert applied[0].items[1].id == -1
 
     on_cluster(make, test)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("tag", [1, "order"])
+def test_post_init_changes_the_default_of_an_omitted_field_once(tag):
+    applied = []
+
+    class OldOrder(msgspec.Struct, array_like=True, tag=tag):
+        pass
+
+    class Order(msgspec.Struct, array_like=True, tag=tag):
+        steps: list[str] = msgspec.field(default_factory=list)
+        more: list[str] = msgspec.field(default_factory=lambda: ["made"])
+
+        def __post_init__(self):
+            self.steps.append("read")
+            self.more.append("read")
+
+    def make():
+        machine = Journal()
+        machine.handlers = {Order: lambda order: applied.append((order.steps, order.more))}
+        return machine
+
+    async def test(cluster, db):
+        await db.call(OldOrder())
+        await asyncio.sleep(1)
+
+        assert applied == [(["read"], ["made", "read"])] * 3
+
+    on_cluster(make, test)
+
+
+ticket_numbers = count()
+
+
+class Tree(msgspec.Struct):
+    children: list["Tree"] = []
+    ticket: int = msgspec.field(default_factory=ticket_numbers.__next__)
+
+
+class Plant(msgspec.Struct, array_like=True, tag=1):
+    tree: Tree
+
+
+@pytest.mark.long
+def test_computed_default_in_a_recursive_command_is_equal_on_all_replicas():
+    applied, old_plant = [], msgspec.defstruct("Plant", [("tree", dict)], array_like=True, tag=1)
+
+    def make():
+        machine = Journal()
+        machine.handlers = {Plant: applied.append}
+        return machine
+
+    async def test(cluster, db):
+        await db.call(old_plant({"children": [{}]}))
+        await asyncio.sleep(1)
+
+        assert applied == [applied[0]] * 3
+
+    on_cluster(make, test)
+
+
+def test_machine_with_a_recursive_command_is_described_to_its_peers():
+    machine = Journal()
+    machine.handlers = {Plant: print}
+
+    assert machine_names(describe_commands(SessionMachine(OwnMachine(machine)))) == (machine.kind,)

@@ -223,7 +223,7 @@ def test_halted_follower_is_no_copy_blocks_no_drain_and_holds_a_bounded_log():
 
             [now] = (await Cluster(db).shards()).shards
             assert {*row.copies} - {*now.copies} == {row.leader}
-            assert cluster.nodes[row.leader].engine.replicas[row.id].raft.log.held_bytes < 2 * 2**20
+            assert cluster.nodes[row.leader].groups.replicas[row.id].raft.log.held_bytes < 2 * 2**20
             await Cluster(db).drain(now.leader)
 
     run(main())

@@ -114,7 +114,7 @@ def test_state_in_a_machines_own_storage_does_not_count_as_memory(tmp_path):
     async def main():
         async with aegis.open(tmp_path / "data", state_machine=lambda: bank.Accounts(tmp_path / "accounts.db")) as db:
             await deposit(db)
-            assert memory_holdings_of(db.node.engine).data_bytes == 0
+            assert memory_holdings_of(db.node.groups).data_bytes == 0
 
     run(main())
 

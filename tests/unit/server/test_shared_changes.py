@@ -17,7 +17,7 @@ def test_table_needs_a_format_whose_readers_all_void_it(tmp_path, is_offered):
     async def main():
         async with aegis.open() as db:
             await db.put("key", "value")
-            configurations = db.node.engine.home.raft.configurations
+            configurations = db.node.groups.home.raft.configurations
             with patch.object(
                 configurations, "current", replace(configurations.current, format=FORMAT_PREVIOUS - 1 + is_offered)
             ):

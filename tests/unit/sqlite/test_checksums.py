@@ -13,7 +13,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.divergence import Diverged
-from aegis_replication._server.storage_engines.recording_adapter import replay_in
+from aegis_replication._server.engines.recording_adapter import replay_in
 from aegis_replication.log import Kind, make_entry
 from tests.support import variants
 from tests.support.sqlite_replays import Plain, make_replicas, random_handler, writer_of  # noqa: F401
@@ -148,6 +148,17 @@ def test_same_build_replays_without_a_call_for_each_row(make_replicas):
     apply(replicas, "insert into notes values (1)")
 
     assert [bool(writer_of(each).triggers.total) for each in replicas.engines[1:]] == [False, True]
+
+
+def test_write_to_a_view_that_sqlite_takes_only_with_returning_is_replayed(make_replicas):
+    """The view has a trigger only for updates. SQLite takes the clause for one that serves inserts."""
+    schema = "create view v as select 1 as k; create trigger t instead of update on v begin select 1; end"
+    replicas = make_replicas(type("Viewing", (Plain,), {"schema": schema}))
+
+    _, changes = replicas.record(lambda db: db.execute("insert into v values (2) returning k").fetchall())
+    replicas.replay(changes)
+
+    assert len({*replicas.contents()}) == 1
 
 
 def test_same_build_notices_a_changed_function_and_the_error_names_the_entry(make_replicas):

@@ -9,15 +9,16 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_replication import sync
-from aegis_replication._server.storage_engines.checkpoints import EngineCheckpoints
-from aegis_replication._server.storage_engines.copy_space import CopySpace
-from aegis_replication._server.storage_engines.directories import EngineDirectories
-from aegis_replication.errors import StorageError
+from aegis_replication._server.engines.checkpoints import EngineCheckpoints
+from aegis_replication._server.engines.copy_space import CopySpace
+from aegis_replication._server.engines.directories import EngineDirectories
+from aegis_replication.errors import CommandFailed, StorageError
 from aegis_replication.testing import check_machine
+from tests.support import keyed_sql
 from tests.support.sqlite_votes import Count, Ranking, SplittableVotes, Vote, Votes
 
 
-def test_engine_with_a_schema_handlers_and_its_own_splits_passes_the_check():
+def test_engine_with_a_schema_handlers_and_a_declaration_passes_the_check():
     commands = [*map(Vote, "aba"), Vote("c", -1), Vote("c", 2**63)]
 
     check_machine(SplittableVotes, commands, [Ranking(), *map(Count, "abc")])
@@ -139,3 +140,19 @@ def test_sorts_use_memory_without_a_temporary_directory(tmp_path, monkeypatch):
         engine.open(tmp_path)
 
     assert stores == [(2,)]
+
+
+@pytest.mark.long
+def test_blocking_program_reads_only_the_rows_of_each_key(tmp_path, small_segments):
+    engine = keyed_sql.declared("create table t (k text primary key, n int)", {"t": "k"})
+    with sync.open(tmp_path, state_machine=engine, timeout=60) as db:
+        added = db.call_batch(keyed_sql.WriteEach({"a": 1, "b": 2}, "insert into t values (?, ?) returning n"))
+        raised = db.call_batch(
+            keyed_sql.WriteEach({"a": 1, "b": 2}, "update t set n = ?2 + 1 where k = ?1 returning n")
+        )
+        found = db.query_batch(keyed_sql.ReadEach({"a": 2, "b": 3}, "select n from t where k = ? and n = ?"))
+        assert (len(added), raised, found) == (1, [[[[2]]], [[[3]]]], [[[[2]]], [[[3]]]])
+
+        for send, kind in (db.query, keyed_sql.Read), (db.call, keyed_sql.Write):
+            with pytest.raises(CommandFailed, match="ForeignRead"):
+                send(kind("a", "select sum(n) from t"))

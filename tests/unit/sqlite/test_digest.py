@@ -10,6 +10,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.sqlite import _digest
+from tests.support.previous_founding import previous_founding  # noqa: F401
 from tests.support.sqlite_clusters import (
     Scripted,
     _engines_in_virtual_time,  # noqa: F401
@@ -179,6 +180,7 @@ async def test_digest_is_never_compared_with_that_of_release_0_10_0(own_format):
 
 
 @pytest.mark.parametrize("shards", [None, 1])
+@pytest.mark.usefixtures("previous_founding")
 @in_virtual_time
 async def test_replicas_that_word_a_violation_differently_are_not_accused(shards, monkeypatch):
     compare_often(monkeypatch)
@@ -195,7 +197,7 @@ async def test_replicas_that_word_a_violation_differently_are_not_accused(shards
 
     async with running(Counted, 3, shards=shards, format_highest=15) as (cluster, db):
         with pytest.raises(aegis.CommandFailed, match="IntegrityError: in the words of n"):
-            await db.call(command(violate), key="a")
+            await db.call_all(command(violate))
 
         await until(lambda: all(rounds[name] >= 2 for name in cluster.nodes))  # so the first has had its verdict
 

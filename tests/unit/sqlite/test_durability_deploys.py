@@ -8,6 +8,7 @@ import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage_engine import Command, Query, handles
 from tests.support import variants
+from tests.support.sqlite_clusters import declared
 from tests.support.sqlite_notes import Notes, Write, names_in
 from tests.support.tally_clusters import until
 
@@ -35,7 +36,8 @@ class MeasuredNotes(Notes):
 async def test_a_new_node_gets_a_table_that_was_changed_after_a_deploy_under_writes(shards, entries):
     """With few `entries` in the log, the new node gets a snapshot. Otherwise it replays the change."""
     versions, written, stop = dict.fromkeys(["n1", "n2", "n3"], Notes), [], asyncio.Event()
-    engine = aegis.PerReplica(lambda replica: versions.get(replica.node, MeasuredNotes)())
+    declare = declared if shards else lambda engine: engine
+    engine = aegis.PerReplica(lambda replica: declare(versions.get(replica.node, MeasuredNotes))())
     options = {"snapshot_threshold": entries, "trailing_entries": entries, "timeout": 60}
 
     async def write():

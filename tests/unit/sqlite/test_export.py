@@ -9,7 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._client.admin.sqlite_export import exporting, unpacking
 from aegis_replication._client.admin.sqlite_export.merging import merge
-from aegis_replication._core.sharding.engine_shard import FIRST_POSITION, Range
+from aegis_replication._core.engines.shards.machine import FIRST_POSITION, Range
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.engine_steps import NO_COMMANDS, dump_intents
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
@@ -174,7 +174,7 @@ def test_merge_keeps_the_row_ids_and_languages_of_a_full_text_table(tmp_path, mo
 @pytest.mark.parametrize(
     ("schema", "second", "expected"),
     [
-        ("create table t (v)", "alter table t add w", "shards 1 and 2 differ in the table t"),
+        ("create table t (v)", "alter table t add w", "shards 1 and 2 differ in the table t. Finish the change"),
         ("create table t (v)", "pragma user_version = 2", "differ in the pragma user_version"),
         ("create virtual table t using fts5(v, content = '')", "", "doesn't store its text"),
         (

@@ -30,7 +30,7 @@ async def keys_of_two_shards(db):
 
 
 @in_virtual_time
-async def test_constraints_row_ids_and_the_rows_of_the_schema_hold_for_each_shard_alone():
+async def test_local_tables_have_constraints_row_ids_and_the_rows_of_the_schema_in_each_shard_alone():
     schema = """
         create table users (id integer primary key, address unique);
         create table orders (user references users (address));
@@ -38,15 +38,15 @@ async def test_constraints_row_ids_and_the_rows_of_the_schema_hold_for_each_shar
     """
     register = command("insert into users (address) values ('ada') returning id")
     order = command("insert into orders values ('ada')")
-    async with running(scripted(schema=schema), shards=2) as (_, db):
-        first, second = await keys_of_two_shards(db)
-        assert await db.call(register, key=first) == [[2]]
+    async with running(scripted(schema=schema, shard_by={}, local_tables=["users", "orders"]), shards=2) as (_, db):
+        first, second = await db.shard_map()
+        assert await db.call(register, shard=first) == [[2]]
 
         with pytest.raises(aegis.CommandFailed, match="UNIQUE"):
-            await db.call(register, key=first)
+            await db.call(register, shard=first)
         with pytest.raises(aegis.CommandFailed, match="FOREIGN KEY"):
-            await db.call(order, key=second)
-        assert await db.call(register, key=second) == [[2]]
+            await db.call(order, shard=second)
+        assert await db.call(register, shard=second) == [[2]]
         assert await db.query_all(query("select * from users")) == [[[1, "admin"], [2, "ada"]]] * 2
 
 
@@ -72,11 +72,11 @@ async def test_transaction_changes_both_shards_or_after_a_violated_constraint_ne
 @in_virtual_time
 async def test_refused_habit_fails_its_transaction_and_halts_no_shard():
     async with running(shards=2) as (_, db):
-        first, second = await keys_of_two_shards(db)
+        first, second = await db.shard_map()
         for habit in "commit", "insert or rollback into t values (1), (1)":
             tx = await aegis.TransactionCoordinator(db).begin()
-            await tx.execute(command("insert into t values (1)"), key=first)
-            await tx.execute(command(habit), key=second)
+            await tx.execute_on_shard(first, command("insert into t values (1)"))
+            await tx.execute_on_shard(second, command(habit))
 
             with pytest.raises(aegis.InvalidCommand, match=r"omit COMMIT|replace ROLLBACK"):
                 await tx.commit()
@@ -88,14 +88,17 @@ async def test_refused_habit_fails_its_transaction_and_halts_no_shard():
 @in_virtual_time
 async def test_undone_command_that_has_made_and_filled_a_full_text_table_halts_no_shard(is_refused):
     def add_search(engine):
-        engine.db.executescript("create virtual table docs using fts5(body); insert into docs values ('tea')")
+        engine.db.executescript("""
+            create virtual table docs using fts5(body); insert into docs values ('tea');
+            create trigger unlist after delete on t begin delete from docs where body = old.v; end
+        """)
         if is_refused:
             raise aegis.CommandFailed("Refused", "")
 
     async with running(shards=2) as (_, db):
         tx = await aegis.TransactionCoordinator(db).begin()
-        for key in await keys_of_two_shards(db):
-            await tx.execute(command(add_search), key=key)
+        for shard in await db.shard_map():
+            await tx.execute_on_shard(shard, command(add_search))
         with pytest.raises(aegis.CommandFailed) if is_refused else nullcontext():
             await tx.commit()
 
@@ -130,7 +133,8 @@ async def test_periodic_command_changes_the_tables(shards):
 
         @handles(Tick)
         def tick(self, command):
-            self.vote(Vote("ticks"))
+            if self.replica.owns("ticks"):
+                self.vote(Vote("ticks"))
 
     async with running(Ticking, shards=shards) as (_, db):
         assert await db.query(Count("ticks", at_least=3)) >= 3
@@ -151,14 +155,15 @@ async def test_restored_backup_has_the_rows_of_its_moment_and_takes_commands(sha
 
 
 @in_virtual_time
-async def test_subclass_splits_by_its_own_sizes_and_prune():
-    shards = aegis.Sharding(shard_count=1, replication_factor=1, split_bytes=1000 * (len(NAMES) - 1))
+async def test_declared_engine_splits_by_its_size():
+    names = [1000 * name for name in NAMES]
+    shards = aegis.Sharding(shard_count=1, replication_factor=1, split_bytes=1000 * (len(names) - 1))
     async with running(SplittableVotes, shards=shards) as (_, db):
-        await asyncio.gather(*(db.call(Vote(name)) for name in NAMES))
+        await asyncio.gather(*(db.call(Vote(name)) for name in names))
 
         async with asyncio.timeout(120):
             while len(rankings := await db.query_all(Ranking())) == 1:  # noqa: ASYNC110
                 await asyncio.sleep(1)
 
         assert all(rankings)
-        assert sorted(row for each in rankings for row in each) == [(name, 1) for name in NAMES]
+        assert sorted(row for each in rankings for row in each) == [(name, 1) for name in names]

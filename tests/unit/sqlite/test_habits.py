@@ -44,7 +44,8 @@ async def careless(entry_format, shards):
     files = {}
 
     class Careless(Scripted):
-        schema = SCHEMA
+        schema = SCHEMA + "create trigger unlist after delete on harsh begin delete from docs; end" * bool(shards)
+        with_shards = {"shard_by": {}, "local_tables": ["t", "u", "parent", "child", "harsh"]}  # noqa: RUF012
 
         def open(self, directory):
             super().open(directory)
@@ -65,16 +66,16 @@ async def outcomes(entry_format, shards):
     """Return the outcome of each habit. They share a cluster, because starting one costs more than several habits."""
     found = {}
     async with careless(entry_format, shards) as (cluster, db, read_replicas):
-        after = await read_replicas()
+        after, where = await read_replicas(), {"shard": await db.shard_of(KEY)} if shards else {}
         for name, (request, *_) in (HARMLESS | REFUSED).items():
-            await db.call(command("delete from t"), key=KEY)
+            await db.call(command("delete from t"), **where)
             before, error = after[0] | {"t": []}, None
             try:
-                await (db.query if isinstance(request, Query) else db.call)(request, key=KEY)
+                await (db.query if isinstance(request, Query) else db.call)(request, **where)
             except aegis.AegisError as raised:
                 error = raised
-            await db.call(command("select 1"), key=KEY)  # it would commit what the habit has left pending
-            queried = [value for (value,) in await db.query(query("select v from t"), key=KEY)]
+            await db.call(command("select 1"), **where)  # it would commit what the habit has left pending
+            queried = [value for (value,) in await db.query(query("select v from t"), **where)]
             found[name] = Outcome(error, before, after := await read_replicas(), queried)
             assert not alarm(cluster), name
     return found

@@ -21,6 +21,7 @@ from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa
 class Votes(SQLiteEngine):
     kind = "votes"
     schema = "create table votes (name text primary key, count int check (count >= 0))"
+    with_shards = {"shard_by": {"votes": "name"}}  # noqa: RUF012
 
     @aegis.command(adds_data=True)
     def vote(self, name: ShardKey[str], *, by: int = 1) -> int:
@@ -58,7 +59,11 @@ async def test_methods_reach_the_shard_of_their_key():
 
         assert [await votes.vote("tea"), await votes.vote(name="tea", by=2, timeout=5)] == [1, 3]
         assert await db.call(Votes.vote, "tea", by=2) == await db.query(Votes.count, "tea") == 5
-        assert await votes.count(consistency="quorum") == await db.query(Votes.total.request(), key="tea") == 5
+        assert (
+            await votes.count(consistency="quorum")
+            == await db.query(Votes.total.request(), shard=await db.shard_of("tea"))
+            == 5
+        )
         with pytest.raises(aegis.InvalidArgument, match=r"Votes.total: this cluster has shards: to reach every shard"):
             await votes.total()
 
@@ -72,8 +77,8 @@ async def test_requests_of_methods_work_in_batches_transactions_and_calls_to_all
         for name in "abcdefgh":
             await tx.execute(Votes.vote.request(name))
 
-        assert (len(loaded), await tx.commit()) == (2, [3] * 8)
-        assert await db.query_all(Votes.total.request()) == [3 * each for each in loaded]
+        assert (loaded, await tx.commit()) == ([1] * 8, [3] * 8)
+        assert sum(await db.query_all(Votes.total.request())) == 3 * 8
 
 
 @in_virtual_time

@@ -1,18 +1,21 @@
 """Arguments and results may be models of pydantic, which arrive equal or are refused."""
 
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from itertools import count
 from sqlite3 import Row
 from types import SimpleNamespace
 from typing import Any, Literal
+from uuid import UUID
 
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, SecretStr, create_model, field_validator
+from pydantic import BaseModel, Field, SecretStr, create_model, field_validator, model_validator
 
 import aegis_replication as aegis
 from aegis_replication.sqlite import SQLiteEngine
+from aegis_replication.state_machine._request_codecs import encode_request
 from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, handles
 from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -50,6 +53,7 @@ class Echo(Command[Parcel], frozen=True, tag=1):
 class Shop(SQLiteEngine):
     kind = "shop"
     schema = "create table t (v)"
+    with_shards = {"shard_by": {"t": "v"}}  # noqa: RUF012
 
     def configure(self, db):
         db.row_factory = Row
@@ -111,6 +115,53 @@ async def test_model_with_fields_of_sqlmodel_arrives_equal():
 
     async with running(engine := echoing(Hero)) as (_, db):
         assert await db.machine(engine).back(Hero(name="Ada")) == Hero(name="Ada")
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_model_of_a_table_is_validated_like_any_other():
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Base(sqlmodel.SQLModel, registry=sqlmodel.main.registry()):
+        id: UUID = sqlmodel.Field(default_factory=lambda: UUID(int=1), primary_key=True)
+
+    class Hero(Base, table=True):
+        age: int = 0
+
+    class Crew(BaseModel):
+        heroes: list[Hero]
+
+    async with running(engine := echoing(tuple[Hero, Crew])) as (_, db):
+        hero, crew = await db.machine(engine).back((Hero(age=3), Crew(heroes=[Hero(id=UUID(int=2))])))
+
+        assert (hero.id, hero.age, hero.model_fields_set) == (UUID(int=1), 3, {"age"})
+        assert crew.heroes[0].id == UUID(int=2)
+        with pytest.raises(aegis.InvalidArgument, match=r"valid integer.*Hero.age"):
+            await db.machine(engine).back((Hero(age="old"), Crew(heroes=[])))
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_validator_of_a_whole_table_judges_the_converted_fields():
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Base(sqlmodel.SQLModel, registry=sqlmodel.main.registry()):
+        pass
+
+    class Stay(Base, table=True):
+        first: date = sqlmodel.Field(primary_key=True)
+        last: date
+
+        @model_validator(mode="after")
+        def check_order(self):
+            if self.first > self.last:
+                raise ValueError("it ends before it begins")
+            return self
+
+    async with running(engine := echoing(Stay)) as (_, db):
+        assert (await db.machine(engine).back(Stay(first=date.min, last=date.max))).last == date.max
+        with pytest.raises(aegis.InvalidArgument, match="it ends before it begins"):
+            await db.machine(engine).back(Stay(first=date.max, last=date.min))
 
 
 @pytest.mark.long
@@ -326,10 +377,77 @@ async def test_method_refuses_a_subclass_of_a_dataclass_that_would_lose_fields()
 
 @pytest.mark.long
 @in_virtual_time
-async def test_subclass_of_a_dataclass_is_sent_if_it_loses_nothing_or_is_in_a_request_class():
+async def test_subclass_of_a_dataclass_is_sent_if_it_loses_nothing():
     async with running(Drawing) as (_, db):
         assert await db.machine(Drawing).draw({"a": [Origin(0)]}, note=Pixel(1)) == [Point(0)]
-        assert await db.call(Place(Pixel(1))) == Point(1)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_request_class_refuses_a_subclass_that_would_lose_fields():
+    async with running(Drawing) as (_, db):
+        with pytest.raises(aegis.InvalidArgument, match=r"Point lacks this field of Pixel.*point.color"):
+            await db.call(Place(Pixel(1)))
+        with pytest.raises(aegis.CommandFailed, match=r"UnreadableResult.*Point lacks this field of Pixel"):
+            await db.call(Place(Point(1)))
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_command_that_every_replica_runs_stays_applied_although_its_result_is_refused():
+    """Release 0.10.0 has acknowledged such commands, so a replay of its log must not undo them."""
+
+    class Rows(Query[int], tag=1):
+        pass
+
+    class Placing(SQLiteEngine):
+        kind, schema = "placing", Shop.schema
+
+        @handles(Place)
+        def place(self, command):
+            self.db.execute("insert into t values (1)")
+            return Pixel(1)
+
+        @handles(Rows)
+        def rows(self, query):
+            return len(self.db.execute("select * from t").fetchall())
+
+    async with running(Placing, format_highest=15) as (_, db):
+        with pytest.raises(aegis.UnreadableResult, match="Point lacks this field of Pixel"):
+            await db.call(Place(Point(1)))
+
+        assert await db.query(Rows()) == 1
+
+
+def test_subclass_of_a_tagged_struct_is_refused_unless_it_has_its_own_tag():
+    shape = msgspec.defstruct("Shape", [], tag=1)
+    square, circle = (
+        msgspec.defstruct("Sub", [("size", int)], bases=(shape,), **options) for options in ({}, {"tag": 2})
+    )
+    draw = msgspec.defstruct("Draw", [("shapes", list[shape | circle]), ("plain", list[shape], [])], tag=1)
+
+    assert encode_request(draw([shape(), circle(1)], [shape()]))
+    with pytest.raises(ValueError, match=r"Shape lacks this field of Sub.*plain\[1\].size"):
+        encode_request(draw([], [shape(), square(1)]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loose", [Any, object])
+@in_virtual_time
+async def test_model_in_a_place_of_any_type_is_refused_although_another_place_declares_it(loose):
+    class Noting(Shop):
+        @aegis.command
+        def note(self, line: Line, note: loose) -> tuple[Line, loose]:
+            return line, note or line
+
+    async with running(Noting) as (_, db):
+        noting, line = db.machine(Noting), Line(unitPrice=1)
+
+        assert await noting.note(line, {"a": 1}) == (line, {"a": 1})
+        with pytest.raises(aegis.InvalidArgument, match="declare its class there"):
+            await noting.note(line, {"a": line})
+        with pytest.raises(aegis.CommandFailed, match="declare its class there"):
+            await noting.note(line, None)
 
 
 @pytest.mark.long

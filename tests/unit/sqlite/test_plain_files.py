@@ -252,9 +252,9 @@ def test_founders_share_a_cluster_id_only_if_their_files_are_equal(tmp_path):
     assert first == second != head("c")
 
 
-def test_only_a_splittable_engine_is_restored_with_shards(tmp_path):
+def test_only_a_declared_engine_is_restored_with_shards(tmp_path):
     source = write(tmp_path / "app.db", f"{Votes.schema}; insert into votes values ('tea', 3)")
 
-    assert "add Splittable" in refusal(source, InvalidArgument, Votes, shards=2)
+    assert "needs shard_by" in refusal(source, InvalidArgument, Votes, shards=2)
     with sync.open(restore(source, SplittableVotes, shards=2).directory, state_machine=SplittableVotes) as db:
         assert db.query(Count("tea")) == 3

@@ -8,7 +8,7 @@ import pytest
 from aegis_replication import sync
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.sqlite import SQLiteEngine
-from aegis_replication.storage_engine import Command, Query, ShardKey, Splittable, handles
+from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 from aegis_replication.testing import check_machine
 
 
@@ -28,9 +28,11 @@ class Audits(Query[list[tuple[float]]], frozen=True, tag=4):
     pass
 
 
-class Logins(SQLiteEngine, Splittable):
+class Logins(SQLiteEngine):
     kind = "logins"
-    schema = "create table tokens (user, token, at); create table audits (at); create table prunings (at)"
+    schema = "create table tokens (user, token, at); create table audits (at)"
+    shard_by = {"tokens": "user"}  # noqa: RUF012
+    local_tables = ["audits"]  # noqa: RUF012
 
     @handles(Issue)
     def issue(self, command):
@@ -48,11 +50,6 @@ class Logins(SQLiteEngine, Splittable):
     @handles(Audits)
     def audits(self, query):
         return self.db.execute("select at from audits")
-
-    def prune(self, after):
-        users = self.db.execute("select user from tokens").fetchall()
-        self.db.executemany("delete from tokens where user = ?", [row for row in users if not self.replica.owns(*row)])
-        self.db.execute("insert into prunings values (?)", [time.time()])
 
 
 class WithRandomFunction(Logins):
@@ -75,19 +72,6 @@ class WithStateOnSelf(Logins):
         return self.times
 
 
-class WithoutPruning(Logins):
-    def prune(self, after):
-        return None
-
-
-class WithFunctionInPruning(Logins):
-    def configure(self, db):
-        db.create_function("owns", 1, self.replica.owns)
-
-    def prune(self, after):
-        self.db.execute("delete from tokens where not owns(user)")
-
-
 def check(engine):
     check_machine(engine, [Issue("ada"), Issue("bob"), Audit()], [Tokens("ada"), Tokens("bob"), Audits()])
 
@@ -106,8 +90,6 @@ def test_check_accepts_random_values_and_clocks_in_handlers():
     [
         (WithRandomFunction, "has given two results"),
         (WithStateOnSelf, "fill self.times"),
-        (WithFunctionInPruning, "keep a split from ending: .*each replica would call owns"),
-        (WithoutPruning, "`prune` keeps another shard's data"),
     ],
 )
 def test_check_names_the_mistake_of_a_recorded_engine(engine, mistake):

@@ -2,11 +2,13 @@
 
 import asyncio
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
+from aegis_replication.sqlite._shards.rules import ShardRules
 from tests.support.sqlite_clusters import (
     _engines_in_virtual_time,  # noqa: F401
     command,
@@ -59,15 +61,21 @@ async def split(it):
     await Cluster(it.db).split(shard.id, at="f", wait=False)
 
 
-@in_virtual_time
-async def test_only_the_leaders_prune_runs_while_payments_go_on():
-    pruners, is_done = set(), False
+def before_pruning(monkeypatch, action):
+    """Call `action` with the engine before each of its calls of `prune`."""
+    prune = ShardRules.prune
 
-    def prune(engine, after):
-        pruners.add(engine.replica.node)
-        engine.db.execute("insert into payments values ('', 0, ?)", [engine.replica.node])
-        engine.db.execute("delete from payments where name = '' and rowid % 2")
-        return Accounts.prune(engine, after)
+    def call(rules, *arguments):
+        action(rules._engine)
+        return prune(rules, *arguments)
+
+    monkeypatch.setattr(ShardRules, "prune", call)
+
+
+@in_virtual_time
+async def test_only_the_leaders_prune_runs_while_payments_go_on(monkeypatch):
+    pruners, is_done = set(), False
+    before_pruning(monkeypatch, lambda engine: pruners.add(engine.replica.node))
 
     async def pay(name):
         paid = 1
@@ -76,7 +84,7 @@ async def test_only_the_leaders_prune_runs_while_payments_go_on():
             paid += 1
         return paid
 
-    async with deployment(accounts(prune=prune), shards=1) as it:
+    async with deployment(shards=1) as it:
         await split(it)
         payers = asyncio.gather(*map(pay, NAMES[:3]))
         while len(await it.db.query_all(query("select 1"))) == 1:  # noqa: ASYNC110
@@ -96,16 +104,11 @@ async def test_only_the_leaders_prune_runs_while_payments_go_on():
     ids=["raises", "too large"],
 )
 @in_virtual_time
-async def test_failing_prune_waits_for_its_correction_while_calls_with_a_key_go_on(mistake, caplog):
+async def test_failing_prune_waits_for_its_correction_while_calls_with_a_key_go_on(mistake, caplog, monkeypatch):
     mistakes = [mistake]
+    before_pruning(monkeypatch, lambda engine: [each(engine.db) for each in mistakes])
 
-    def prune(engine, after):
-        position = Accounts.prune(engine, after)
-        for each in mistakes:
-            each(engine.db)
-        return position
-
-    async with deployment(accounts(prune=prune), size=1, shards=1) as it:
+    async with deployment(size=1, shards=1) as it:
         await split(it)
         await until(lambda: "`prune`, for which calls without a key wait, has raised" in caplog.text)
         await asyncio.gather(*(it.db.call(Pay(name)) for name in NAMES))
@@ -118,14 +121,17 @@ async def test_failing_prune_waits_for_its_correction_while_calls_with_a_key_go_
 
 
 @in_virtual_time
-async def test_leader_whose_prune_alone_fails_hands_over():
+async def test_leader_whose_prune_alone_fails_hands_over(monkeypatch):
     culprits = []
 
-    def prune(engine, after):
+    def fail_on_first_node(engine):
         culprits.append(engine.replica.node)
-        return 1 / 0 if engine.replica.node == culprits[0] else Accounts.prune(engine, after)
+        if engine.replica.node == culprits[0]:
+            raise ZeroDivisionError
 
-    async with deployment(accounts(prune=prune), shards=1) as it:
+    before_pruning(monkeypatch, fail_on_first_node)
+
+    async with deployment(shards=1) as it:
         await split(it)
         await until(lambda: culprits)
 
@@ -134,22 +140,18 @@ async def test_leader_whose_prune_alone_fails_hands_over():
 
 @in_virtual_time
 async def test_prune_with_another_order_starts_at_none_after_a_restart_and_leaves_no_foreign_row():
-    def stalling(engine, after):
+    def stalling(rules, after):
         positions.append(after)
         return after or NAMES[1]
 
-    def backwards(engine, after):
-        [(name,)] = engine.db.execute("select max(name) from payments where name < ?", [after or "~"])
-        if name and not engine.replica.owns(name):
-            engine.db.execute("delete from payments where name = ?", [name])
-        return name
-
     positions = []
-    async with deployment(accounts(prune=stalling), size=1, shards=1) as it:
-        await split(it)
-        await until(lambda: positions.count(NAMES[1]) > 50)
+    async with deployment(size=1, shards=1) as it:
+        with patch.object(ShardRules, "prune", stalling):
+            await split(it)
+            await until(lambda: positions.count(NAMES[1]) > 50)
+            await it.cluster.stop("n1")
 
-        await it.deploy(accounts(prune=backwards))
+        await it.cluster.start("n1")
 
         counts = await it.db.query_all(query("select count(*) from payments"))
         assert sum(rows for [[rows]] in counts) == len(NAMES)
@@ -168,7 +170,7 @@ async def test_replica_that_lacks_a_function_names_the_statement_without_its_val
     async with deployment(with_function(str.upper), shards=shards) as it:
         await it.deploy(Accounts, "n3")
         await it.lead("n1")
-        await it.db.call(command("""insert into t /* 4711 */ values (f('sec' || "ret") || 4711)"""), key="a")
+        await it.db.call_all(command("""insert into t /* 4711 */ values (f('sec' || "ret") || 4711)"""))
         await until(lambda: "fails here (no such function: f): insert into t values (f(? || ?) || ?)" in caplog.text)
         await asyncio.sleep(REPAIR_SECONDS)
 
@@ -183,7 +185,7 @@ async def test_entry_that_no_replica_can_replay_is_skipped_and_nothing_else_is_l
     async with deployment(with_function(lambda value: value if next(calls) < 2 else 1 / 0), shards=shards) as it:
         await it.db.call(Pay("a"))
         with pytest.raises(aegis.AegisError):
-            await it.db.call(command("insert into t values (f(1))"), key="a", timeout=2)
+            await it.db.call_all(command("insert into t values (f(1))"), timeout=2)
 
         await it.db.call(Pay("a"), timeout=60)
         await it.cluster.add_node()

@@ -9,7 +9,7 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._core.auth.permissions import _missing_role_for_keys
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.transactions.commands import Commit, Prepare
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.message_sets import AnyCommand

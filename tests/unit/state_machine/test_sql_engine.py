@@ -138,12 +138,14 @@ async def test_directory_of_the_earlier_example_is_refused_and_unchanged(tmp_pat
     assert contents() == before
 
 
-async def test_only_the_shard_of_a_tenant_accepts_its_requests():
-    write, read = sharded.TenantWrite("bob", [Execute("select 1")]), sharded.TenantRead("bob", Select("select 1"))
+async def test_tenant_can_use_only_its_own_rows():
     async with aegis.LocalCluster(1, shards=4, state_machine=sharded.TenantsEngine) as cluster:
-        db = cluster.client()
+        db, balance = cluster.client(), "select balance from accounts where tenant = 'bob'"
+        await db.call_all(Execute("create table accounts (tenant text primary key, balance int)"))
+        await db.call(sharded.deposit("bob", 1))
 
-        assert (await db.call(write, key="bob"))[0].rows == await db.query(read, key="bob") == [(1,)]
-        for send, request in (db.call, write), (db.query, read):
-            with pytest.raises(aegis.CommandFailed, match="another shard"):
-                await send(request, key="ada")
+        assert await db.query(sharded.TenantRead("bob", Select(balance))) == [(1,)]
+        with pytest.raises(aegis.CommandFailed, match="ForeignRead"):
+            await db.query(sharded.TenantRead("ada", Select(balance)))
+        with pytest.raises(aegis.CommandFailed, match="ForeignRead"):
+            await db.call(sharded.TenantWrite("ada", [Execute(balance)]))

@@ -5,9 +5,9 @@ from random import Random
 import msgspec
 import pytest
 
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.replica.checkpoints import install_store
 from aegis_replication._core.sharding import shard_machine as shard_module
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Split
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import CorruptRecord

@@ -168,7 +168,7 @@ def test_node_with_a_truncated_manifest_moves_its_files_aside_and_is_repaired(tm
         async with aegis.LocalCluster(3, directory=tmp_path, store="disk", seed=1) as cluster:
             await asyncio.sleep(5)
 
-            assert len(cluster.nodes["n3"].engine.home.store) == len(KEYS)
+            assert len(cluster.nodes["n3"].groups.home.store) == len(KEYS)
         assert data_files(files.with_suffix(".damaged")) == before
 
     files = tmp_path / "n3" / "store"
@@ -177,5 +177,5 @@ def test_node_with_a_truncated_manifest_moves_its_files_aside_and_is_repaired(tm
 
 async def checkpoint(node):
     await asyncio.sleep(0.5)
-    node.engine.home.snapshots.request_checkpoint()
+    node.groups.home.snapshots.request_checkpoint()
     await asyncio.sleep(1.5)

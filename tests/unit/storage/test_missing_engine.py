@@ -16,7 +16,7 @@ INSTALL = "the disk store needs rocksdict, which is not installed: python -m pip
     ("version", "message"),
     [
         ((3, 14, 2), INSTALL),
-        ((3, 15, 0), f"{INSTALL}; if rocksdict has no wheel for this Python yet, use Python 3.14 or earlier"),
+        ((3, 15, 0), f"{INSTALL}; if rocksdict has no wheel for this Python yet, use Python 3.14"),
     ],
     ids=["3.14", "3.15"],
 )

@@ -47,3 +47,17 @@ def test_blocking_worker_catches_only_the_jobs_own_exit():
                 work()
 
             assert queue.stats().dead == (work not in STOPS), work
+
+
+@pytest.mark.parametrize("work", [exit_in_a_handler, sys.exit])
+def test_error_in_the_cleanup_after_an_exit_stops_the_worker_if_a_signal_has_caused_the_exit(work):
+    with sync.open(timeout=60) as db:
+        (queue := db.queue("q", int, attempts=1)).put(1)
+
+        with nullcontext() if work is sys.exit else pytest.raises(OSError, match="cleanup"), queue.get():
+            try:
+                work()
+            finally:
+                raise OSError("the cleanup has failed")
+
+        assert queue.stats().dead == (work is sys.exit)

@@ -194,7 +194,7 @@ class Sandbox:
             tasks.add(task)
             try:
                 await serve(Stranger(reader, writer))
-            except (ConnectionError, asyncio.CancelledError, asyncio.IncompleteReadError, AssertionError):
+            except ConnectionError, asyncio.CancelledError, asyncio.IncompleteReadError, AssertionError:
                 pass
             finally:
                 tasks.discard(task)

@@ -66,7 +66,7 @@ class Runner(Protocol):
     ) -> tuple[Failure, list[AnyEdit]]: ...
 
 
-def prepare_replay(runner: Runner) -> Callable[[], "ReplayingRunner"]:
+def prepare_replay(runner: Runner) -> Callable[[], ReplayingRunner]:
     """Return a function that returns the ReplayingRunner of a class, and makes it at its first call.
 
     The class's annotations are resolved and checked now, so that an error in them stops a start, and not a replay.

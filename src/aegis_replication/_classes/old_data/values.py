@@ -114,7 +114,7 @@ class SortingStateCodec(SortingCodec, StateCodec):
     def require_builtin(self, value: Any, *, has_parts: bool) -> None:
         """Accept any container, because a logged call was acknowledged."""
 
-    def require_attributes_kept(self, value: Any, copy: Any, before: bytes | None) -> None:
+    def require_attributes_kept(self, value: Any, copy: Any, before: bytes | None, found: Any) -> None:
         """Accept any loss, likewise."""
 
     def as_key(self, key: Any) -> Any:

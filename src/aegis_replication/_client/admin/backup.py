@@ -78,13 +78,13 @@ class BackupClient(ClientBase):
         The export is made from a backup, so it needs the role admin, and writes continue meanwhile. The file gets its
         name when it is complete. Its directory needs room for twice the data.
 
-        Shards are merged. A table with the same rows in every shard is written once, and named in `shared_tables`. Of
-        any other table, all rows are written.
+        Shards are merged. A shared table is written once, and named in `shared_tables`. Of any other table, all rows
+        are written; those that shards have inherited in a local table, once.
 
         * `shard` is the id of the only shard to export.
         * `overwrite=True` replaces an existing file.
         * `on_progress` is called with the work done and the total of each step, also from another thread.
-        * `timeout` covers the copying from the cluster, and defaults to one hour.
+        * `timeout` limits the wait for a split's pruning, and then the copying. It defaults to one hour.
 
         Raises InvalidArgument if the cluster has no SQLiteEngine, or if its shards can't be merged, as when they repeat
         a key. The other errors are those of `backup`.

@@ -28,6 +28,11 @@ _CONSEQUENCES: Final = (
     "get_many, list, scan, count and delete_range are no longer atomic; transactions and snapshots remain so",
     "versions are comparable, and watch events are ordered, only within a shard",
 )
+_ENGINE_CONSEQUENCES: Final = (
+    _CONSEQUENCES[0],
+    "calls pause during the change, for about an election; the engine's files aren't copied",
+    "a request without a ShardKey then needs call_all or query_all, which return a result for each shard",
+)
 
 
 async def enable_shards(dispatcher: Dispatcher, request: EnableShards, deadline: float) -> ShardOverview:
@@ -42,7 +47,8 @@ async def enable_shards(dispatcher: Dispatcher, request: EnableShards, deadline:
             "`aegis shard split`. Nothing was changed"
         )
     if request.is_dry_run and not plan.was_sharded:
-        return ShardOverview(0, plan.sharding, (), (), (), (), (), 0.0, 0, 0, tuple(_notes(plan)))
+        notes = tuple(_notes(plan, has_engine=dispatcher.connector.identity.has_engine))
+        return ShardOverview(0, plan.sharding, (), (), (), (), (), 0.0, 0, 0, notes)
     query = Describe()
     while True:
         try:
@@ -61,9 +67,9 @@ def describe_layout(sharding: Sharding) -> str:
     return f"{count} {sharding.strategy} shard{'' if count == 1 else 's'}"
 
 
-def _notes(plan: ShardingPlan) -> Iterator[str]:
+def _notes(plan: ShardingPlan, *, has_engine: bool) -> Iterator[str]:
     """Yield what an operator should know before the change."""
-    yield from _CONSEQUENCES
+    yield from _ENGINE_CONSEQUENCES if has_engine else _CONSEQUENCES
     if (factor := plan.sharding.replication_factor) < (voters := len(plan.voters)):
         yield (
             f"each key will be on {factor} of the {voters} voters, and a majority of these {factor} must stay up: to "

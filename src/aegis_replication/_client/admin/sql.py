@@ -14,14 +14,16 @@ from aegis_replication.errors import CommandFailed, IncompatibleVersion, Invalid
 from aegis_replication.state_machine._sql_query import NO_SQLITE, SQL_FAILED, SqlQuery, SqlResult
 
 
-async def query_sql(dispatcher: Dispatcher, sql: str, name: str = "sql") -> dict[int, SqlResult]:
+async def query_sql(
+    dispatcher: Dispatcher, sql: str, name: str = "sql", *, awaits_pruning: bool = False
+) -> dict[int, SqlResult]:
     """Return the result of a read-only statement in each shard, by its id. `name` is that of the call, for errors.
 
     Raises InvalidArgument for the statement or a cluster without an SQLiteEngine, and IncompatibleVersion.
     """
     with encoding_text("the statement"):
         sql.encode()
-    request = own_call(SqlQuery(sql))
+    request = own_call(SqlQuery(sql, awaits_pruning))
 
     async def read(group: Group, seconds: float) -> Any:
         """Return the encoded result of one shard."""

@@ -3,17 +3,14 @@
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from inspect import getattr_static
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from aegis_replication._classes.api import COMMAND_KIND, Method, StateMachine, method_of
-from aegis_replication._classes.signatures import Engine
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._methods import marked_methods
 from aegis_replication.state_machine._requests import refuse_request_class
 
 Ask = Callable[..., Awaitable[Any]]
-M = TypeVar("M", bound=StateMachine)
-Replicated = TypeVar("Replicated", bound=StateMachine | Engine)
 
 
 def marked_method(function: Any, *, kind: str) -> Method:
@@ -57,7 +54,7 @@ def class_of(method: Any) -> type:
     return owners.pop()
 
 
-class MachineProxy(Generic[M]):
+class MachineProxy[M: StateMachine]:
     """A proxy with a method for each command and query of a replicated class. See `Client.machine`.
 
     Each method takes the arguments of the original and `timeout=`. Queries also take the options of `Client.get`.
@@ -105,7 +102,7 @@ class MachineProxy(Generic[M]):
         return await self.__getattr__(name)(*args, **kwargs)
 
 
-class InstanceProxy(MachineProxy[M]):
+class InstanceProxy[M: StateMachine](MachineProxy[M]):
     """A proxy with a method for each command and query of one instance. See `Client.instance`."""
 
 

@@ -4,13 +4,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from enum import Enum
-from typing import Any, Final, Generic, TypeAlias, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 from uuid import UUID
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._client.collections.codecs import name_of
-from aegis_replication._client.collections.generics import K
 from aegis_replication._values.annotations import unaliased
 from aegis_replication.errors import CorruptKey, InvalidArgument, InvalidValue, UnorderableKey
 from aegis_replication.partition import encoding
@@ -19,11 +18,11 @@ from aegis_replication.state_machine.message import Span, intersection
 
 _PART_TYPES: Final = (str, int, UUID, datetime, date)
 
-Bound: TypeAlias = K | tuple[str | int | UUID | date | Enum, ...] | None
+type Bound[K] = K | tuple[str | int | UUID | date | Enum, ...] | None
 """A `prefix`, `start` or `end` in a collection: a key, or the leading parts of a tuple key."""
 
 
-class KeyCodec(Generic[K]):
+class KeyCodec[K = str]:
     """The prefix and key type of a collection. Text is stored as UTF-8, other types in the encoding of `partition`.
 
     That encoding has no dates and enums. A date is stored as its ISO text, which sorts as dates do, and a member as its

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication.errors import InvalidCursor
 from aegis_replication.partition.encoding import encode
 from aegis_replication.partition.ranges import common_prefix_length
@@ -20,7 +18,7 @@ _CHECKSUM_BYTES: Final = 8
 
 
 @dataclass(frozen=True)
-class Entry(Keyed[T, K]):
+class Entry[T, K = str]:
     """An object of a collection, with its key (without the collection's prefix) and its version."""
 
     key: K
@@ -29,7 +27,7 @@ class Entry(Keyed[T, K]):
 
 
 @dataclass(frozen=True)
-class EntryPage(Keyed[T, K]):
+class EntryPage[T, K = str]:
     """One page of a collection's entries. Iterating over it yields its `items`, and `len` counts them.
 
     A page is false if it is empty and no other page follows.
@@ -63,7 +61,7 @@ class PageQuery(NamedTuple):
         position = decode_cursor(self.span, self.reverse, cursor)
         return {"start": self.span[0], "end": self.span[1], "reverse": self.reverse, "cursor": position}
 
-    def page(self, stored: Page, entry: Callable[[KeyValue], Entry[T, K]]) -> EntryPage[T, K]:
+    def page[T, K](self, stored: Page, entry: Callable[[KeyValue], Entry[T, K]]) -> EntryPage[T, K]:
         """Return the EntryPage for the client's page."""
         return EntryPage(tuple(map(entry, stored.items)), encode_cursor(self.span, self.reverse, stored.cursor))
 

@@ -41,7 +41,7 @@ class Election:
         item = await self._read(timeout)
         return None if item is None else Leader(item.value, item.version)
 
-    async def observe(self) -> AsyncGenerator[Leader | None, None]:
+    async def observe(self) -> AsyncGenerator[Leader | None]:
         """Yield the current leader, and then each change, also after an outage. None means that there is no leader."""
         last: object = self  # differs from every result
         while True:

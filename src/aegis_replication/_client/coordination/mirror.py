@@ -12,7 +12,7 @@ from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.coordination.watch import Watch, starting
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
-from aegis_replication._core.coordination.client.feed import Change
+from aegis_replication._core.coordination.feed import Change
 from aegis_replication.errors import Compacted, InvalidArgument, Retryable, Unusable
 from aegis_replication.state_machine.commands import text_key
 
@@ -133,7 +133,7 @@ class Mirror(Mapping[Any, bytes]):
                     await self._apply(changes)
             except Unusable:
                 raise
-            except (Compacted, Retryable):
+            except Compacted, Retryable:
                 watch, self._is_current = None, False
                 exchange.check_usable()
                 await asyncio.sleep(RETRY_SECONDS)
@@ -154,7 +154,7 @@ class Mirror(Mapping[Any, bytes]):
                 pending.clear()
                 self._changed.set()
 
-    def _on_ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
         """Record why the mirror has stopped, and wake `changed`."""
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._error = error

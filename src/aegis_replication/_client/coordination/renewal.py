@@ -11,7 +11,7 @@ from aegis_replication._client.coordination.lease_requests import renew
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._core.coordination.client.validity import Validity
+from aegis_replication._core.coordination.validity import Validity
 from aegis_replication.errors import OutcomeUnknown, PermissionDenied, Retryable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASES_PER_RENEWAL_MAX
@@ -68,7 +68,7 @@ class Renewals:
                     self.add(topology, part, lease)
             leases.clear()
 
-    def _on_ended(self, shard: Shard, leases: dict[Kept, None], task: "asyncio.Task[None]") -> None:
+    def _on_ended(self, shard: Shard, leases: dict[Kept, None], task: asyncio.Task[None]) -> None:
         """If renewal has failed permanently, report the leases as lost."""
         if task.cancelled() or task.exception():
             del self._kept[shard]

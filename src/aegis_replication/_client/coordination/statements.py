@@ -13,21 +13,19 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from aegis_replication._base.short_paths import running_loop
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 _latest: Final = threading.local()  # the lookups that no entry has adopted yet
 
 
-def paired_entry(method: Method) -> Method:
+def paired_entry[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate an `__enter__` or `__aenter__` method that creates a `Statement`."""
     return cast(Method, _EntryDescriptor(method))
 
 
-def paired_exit(method: Method) -> Method:
+def paired_exit[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate the `__exit__` or `__aexit__` method that belongs to a `paired_entry`."""
     return cast(Method, _ExitDescriptor(method))
 

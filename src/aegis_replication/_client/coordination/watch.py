@@ -15,7 +15,7 @@ from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Connect, Topology
-from aegis_replication._core.coordination.client.cursors import (
+from aegis_replication._core.coordination.cursors import (
     Position,
     Span,
     encode_cursor,
@@ -24,7 +24,7 @@ from aegis_replication._core.coordination.client.cursors import (
     position_after,
     position_in,
 )
-from aegis_replication._core.coordination.client.feed import Change, Feed
+from aegis_replication._core.coordination.feed import Change, Feed
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Select
@@ -227,7 +227,7 @@ class Watch:
                 return shard
         return None
 
-    def _on_fetch_ended(self, fetch: "asyncio.Task[Any]") -> None:
+    def _on_fetch_ended(self, fetch: asyncio.Task[Any]) -> None:
         """Wake the iteration, unless the fetch has done that itself."""
         if fetch.cancelled() or fetch.exception() or isinstance(fetch.result(), Position | None):
             self._has_fetched.set()

@@ -27,7 +27,6 @@ from aegis_replication._core.objects.version_vectors import Versions
 from aegis_replication.crdt import ORMap
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LevelNotSupported
 
-V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
 
@@ -58,10 +57,10 @@ class ObjectHandle(ObjectMethods[K_co]):
         self._path: methods.Path = ()
 
     @overload
-    def at(self, key: Any, kind: type[Kind]) -> "ObjectHandle[Kind]": ...
+    def at(self, key: Any, kind: type[Kind]) -> ObjectHandle[Kind]: ...
     @overload
-    def at(self, key: Any, kind: str) -> "ObjectHandle[Any]": ...
-    def at(self, key: Any, kind: type | str) -> "ObjectHandle[Any]":
+    def at(self, key: Any, kind: str) -> ObjectHandle[Any]: ...
+    def at(self, key: Any, kind: type | str) -> ObjectHandle[Any]:
         """Return the handle of the object of type `kind` under `key` of this ORMap."""
         if self._kind != ORMap.NAME:
             raise InvalidCommand(f"{self._kind} can't contain other objects: only ORMap has at()")
@@ -70,8 +69,8 @@ class ObjectHandle(ObjectMethods[K_co]):
         inner._path = (*self._path, (key, inner._kind))
         return inner
 
-    async def value(
-        self: "ObjectHandle[HasValue[V]]", *, consistency: ObjectLevel | None = None, timeout: float | None = None
+    async def value[V](
+        self: ObjectHandle[HasValue[V]], *, consistency: ObjectLevel | None = None, timeout: float | None = None
     ) -> V:
         """Return the object's value, or its type's empty value if it was never updated.
 
@@ -126,7 +125,7 @@ class ObjectHandle(ObjectMethods[K_co]):
         if level != "one":
             await self._reach(what, "spread", level, answer.marks, deadline)
 
-    async def changes(self: "ObjectHandle[HasValue[V]]", *, timeout: float | None = None) -> AsyncGenerator[V, None]:
+    async def changes[V](self: ObjectHandle[HasValue[V]], *, timeout: float | None = None) -> AsyncGenerator[V]:
         """Yield the value now, and again whenever it has changed. A slow reader skips values and gets the latest.
 
         Raises Unavailable if no node is reachable for `timeout` seconds.

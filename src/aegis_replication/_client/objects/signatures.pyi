@@ -1,9 +1,7 @@
 """The methods that a handle has from its CRDT type. The annotation of `self` says which types have each one."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Generic, TypeAlias, Unpack, overload
-
-from typing_extensions import TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar, Unpack, overload
 
 from aegis_replication._base.options import ObjectOptions
 from aegis_replication.crdt import (

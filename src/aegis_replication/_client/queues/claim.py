@@ -197,7 +197,7 @@ class JobClaim:
                 except BaseException:
                     self._writing.release()
                     raise
-        except (TimeoutError, OutcomeUnknown):
+        except TimeoutError, OutcomeUnknown:
             raise Unavailable(f"{self._label}: its extension got no reply; nothing was written: try again") from None
 
     async def _settle(self, extension: OutcomeUnknown, deadline: float) -> None:

@@ -40,7 +40,7 @@ class Delivery(NamedTuple):
     job: KeyValue
     requested_at: float
     received_at: float
-    claimer: "Claimer"
+    claimer: Claimer
 
 
 class ClientClosed(Unusable):

@@ -1,11 +1,11 @@
-"""The keys and values of a queue, as described in docs/data-files.md."""
+"""The keys and values of a queue, as described in docs/internals/data-files.md."""
 
 import re
 from typing import Final
 
 from aegis_replication._base.arguments import encoding_text
 from aegis_replication._client.arguments import Text
-from aegis_replication._core.coordination.client.cursors import Span
+from aegis_replication._core.coordination.cursors import Span
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import prefix_end, text_key
 from aegis_replication.state_machine.queue_layout import DUE_BYTES

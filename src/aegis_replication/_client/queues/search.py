@@ -15,7 +15,7 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.keyspace import read_page
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.spans import resumed
-from aegis_replication._core.coordination.client.cursors import Span
+from aegis_replication._core.coordination.cursors import Span
 from aegis_replication.errors import AegisError, Compacted, Unavailable
 from aegis_replication.state_machine.commands import CompareAndSet, Get, KeyValue, Page, Range, ReverseRange
 from aegis_replication.state_machine.queue_layout import job_key

@@ -3,10 +3,9 @@
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final, Generic
+from typing import Final
 
 from aegis_replication._client.arguments import deadline_in
-from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.queues.claimer import RELEASE_SECONDS, Delivery
 from aegis_replication._client.queues.job import Job
 from aegis_replication._client.queues.queue import Queue
@@ -15,7 +14,7 @@ _LOOK_SECONDS: Final = 0.001  # with 0, a queue whose shard is down would hold u
 _EMPTY_SECONDS: Final = 0.25  # for which a queue that was empty is skipped, so that it doesn't slow the busy ones
 
 
-class QueueWait(Generic[T]):
+class QueueWait[T]:
     """Hands one worker the jobs of several queues of a client. Queues that have jobs take turns."""
 
     def __init__(self, queues: Iterable[Queue[T]]) -> None:

@@ -43,6 +43,7 @@ class SocketChannel:
         self._login = login
         self._token = ""  # the token that was sent last
         self._request = 0
+        self.is_broken = False
         self._socket.setblocking(False)
         close_socket_on_fork(self._socket)
         identity = attrgetter("cluster", "node", "incarnation", "is_sharded")
@@ -58,14 +59,24 @@ class SocketChannel:
         if self._token != self._login.token:
             self._token = self._login.token
             packets = self._login.packet_for(self._hello) + packets
+        return self._exchange(packets, deadline)
+
+    def poll(self) -> tuple[int, bytes] | None:
+        """Return the reply that `ask` has missed; None if it hasn't arrived. This never waits."""
+        return self._exchange(b"", system_time())
+
+    def _exchange(self, packets: bytes, deadline: float) -> tuple[int, bytes] | None:
+        """Send any `packets`, and return the reply to the last request; None if the time or the connection ends."""
         try:
-            return self._reply(deadline) if self._send(packets, deadline) else None
-        except (LimitExceeded, ProtocolError):
-            return None
+            if not packets or self._send(packets, deadline):
+                return self._reply(deadline)
+        except LimitExceeded, ProtocolError:
+            pass
         except OSError as error:
             if error.errno is None:
                 raise
-            return None
+        self.is_broken = True
+        return None
 
     def _send(self, data: bytes, deadline: float) -> bool:
         """Send `data`, and return whether the socket has taken all of it in time."""
@@ -85,6 +96,7 @@ class SocketChannel:
             except _NOT_READY:  # a part of a TLS record
                 continue
             if not data:
+                self.is_broken = True
                 break
             self._received += data
             packets, used = wire.split_packets(self._received, _PACKET_BYTES_MAX)

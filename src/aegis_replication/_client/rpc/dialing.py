@@ -19,7 +19,7 @@ DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after 
 TUNNEL_SECONDS: Final = 8.0  # for one attempt to connect through a relay
 DIAL_SLOTS: Final = 64  # concurrent handshakes with one address
 
-_slots: "WeakValueDictionary[tuple[int, str], asyncio.Semaphore]" = WeakValueDictionary()
+_slots: WeakValueDictionary[tuple[int, str], asyncio.Semaphore] = WeakValueDictionary()
 
 
 class Dialer(Protocol):

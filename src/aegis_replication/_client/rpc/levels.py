@@ -102,7 +102,7 @@ class Voters:
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
 
-        def read_at(node: NodeId) -> "asyncio.Future[bytes]":
+        def read_at(node: NodeId) -> asyncio.Future[bytes]:
             """Start the read at the current address of `node`."""
             read = asyncio.ensure_future(self._read_at(node, voters[node], what, query, seconds_until(deadline)))
             read.add_done_callback(ignore_error)
@@ -132,7 +132,7 @@ class Voters:
         return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
 
 
-def _has_failed(read: "asyncio.Future[bytes]") -> bool:
+def _has_failed(read: asyncio.Future[bytes]) -> bool:
     """Whether a finished read failed with an AegisError. Re-raises ShardSplit and all other exceptions."""
     try:
         read.result()

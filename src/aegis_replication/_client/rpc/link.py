@@ -11,8 +11,13 @@ from aegis_replication.transport.client_connection import ClientConnection
 class Channel(Protocol):
     """A second way to a link's node, on which a blocking caller sends one request at a time from its own thread."""
 
+    is_broken: bool  # whether the reply to the last request can't come any more
+
     def ask(self, kind: int, group: GroupId, body: bytes, seconds: float) -> tuple[int, bytes] | None:
         """Send a request, and return the status and body of its reply; None if none comes within `seconds`."""
+
+    def poll(self) -> tuple[int, bytes] | None:
+        """Return the reply that `ask` has missed; None if it hasn't arrived. This never waits."""
 
     def close(self) -> None:
         """End the channel, on any thread."""

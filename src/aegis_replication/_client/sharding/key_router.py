@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from aegis_replication._base.loop_thread import page_items
 from aegis_replication._base.short_paths import move_to_loop
-from aegis_replication._client.arguments import Result, deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import ReadOptions
 from aegis_replication._client.sharding.layouts import Layout, Layouts
@@ -13,7 +13,7 @@ from aegis_replication.state_machine.commands import KeyValue, Range
 from aegis_replication.state_machine.message import Message
 
 
-async def retry_on_split(
+async def retry_on_split[Result](
     router: Layouts, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float
 ) -> Result:
     """Return `attempt(layout, seconds_left)`. After ShardSplit, which means no effect, retry with a newer layout."""

@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result, seconds_until
+from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED, ReadOptions
@@ -245,7 +245,7 @@ class Layouts:
             await layout.groups[part.id].wait_applied(name, deadline)
 
 
-async def gather_by_shard(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
+async def gather_by_shard[Result](calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
     """Run a call for each shard at once, and return their results. The first error cancels the other calls."""
     tasks = [asyncio.create_task(call) for call in calls.values()]
     try:

@@ -14,7 +14,7 @@ import msgspec
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result, Text, deadline_in, key_range, seconds_until
+from aegis_replication._client.arguments import Text, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group, Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.shedding import Withdrawn
@@ -23,7 +23,7 @@ from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.attempt import Found
-from aegis_replication._core.coordination.client.cursors import Position, combined, translated
+from aegis_replication._core.coordination.cursors import Position, combined, translated
 from aegis_replication.errors import (
     Compacted,
     Conflict,
@@ -206,7 +206,7 @@ class Snapshot:
         page, _ = await self._read(partial(read_page, query, _READ), [(query.start, query.end)])
         return page
 
-    async def _read(self, read: Callable[[Layout, float], Awaitable[Result]], spans: Sequence[Span]) -> Result:
+    async def _read[Result](self, read: Callable[[Layout, float], Awaitable[Result]], spans: Sequence[Span]) -> Result:
         """Run `read`, which reads only `spans`, on a layout whose shards answer as of the snapshot."""
         if not (marks := self._marks):
             raise InvalidArgument("this snapshot is not open: read it inside its `with` block")
@@ -256,7 +256,7 @@ class _PastGroup(Group):
         body = bytes(msgspec.msgpack.decode(reply, type=_PastReply).result)
         return body if is_raw else query.decode_result(body)
 
-    def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
+    def send_query(self, query: Any, seconds: float, name: str = "") -> asyncio.Future[bytes]:
         """Return the future of the reply body that `query` had at the revision."""
         return asyncio.ensure_future(self.read(query, READ_OPTIONS[QUORUM], seconds, name, is_raw=True))
 

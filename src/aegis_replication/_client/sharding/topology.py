@@ -4,14 +4,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from aegis_replication._client.arguments import Result, deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.sharding.layouts import Layout, Layouts
-from aegis_replication._core.coordination.client.cursors import Span
+from aegis_replication._core.coordination.cursors import Span
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import ANY_OWNER
 from aegis_replication.state_machine.message import Message
@@ -55,7 +55,7 @@ class Topology:
         wanted = set(layout.ids_of_range(*span))
         return [part for part in layout.map.shards_within(shard) if part.id in wanted]
 
-    async def each(
+    async def each[Result](
         self, work: Callable[[Shard], Awaitable[Result]], span: Span = ALL_KEYS, shards: Iterable[Shard] | None = None
     ) -> dict[Shard, Result]:
         """Run `work` concurrently for `shards`, by default those of `span`, and return the results by shard.
@@ -98,7 +98,7 @@ class Topology:
             call.explain(cancellation)
             raise
 
-    async def as_owner(self, send: Callable[[bytes], Awaitable[Result]]) -> Result:
+    async def as_owner[Result](self, send: Callable[[bytes], Awaitable[Result]]) -> Result:
         """Return `send(owner)` for the owner of this user's leases, which the first denial reveals."""
         try:
             return await send(self.exchange.session_prefix or ANY_OWNER)

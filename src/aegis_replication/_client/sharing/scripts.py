@@ -9,7 +9,7 @@ from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.signatures import AsyncProxy
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.classes.proxies import Ask, InstanceProxy, M
+from aegis_replication._client.classes.proxies import Ask, InstanceProxy
 from aegis_replication._client.sharing.client import SharedClient
 from aegis_replication.errors import ConfigError, InvalidCommand
 
@@ -20,7 +20,7 @@ _RETRIES_MAX: Final = 4  # another process may replace the node again before the
 class ScriptClient(SharedClient):
     """A client that supplies a class when the node refuses a call for lack of it, and then repeats the call."""
 
-    def instance(self, cls: type[M], key: Text, **options: Any) -> AsyncProxy[M]:
+    def instance[M: StateMachine](self, cls: type[M], key: Text, **options: Any) -> AsyncProxy[M]:
         """Do as `Client.instance`."""
         plain = cast("InstanceProxy[M]", super().instance(cls, key, **options))
         command, query = (partial(self._ask_supplying, cls, ask) for ask in (plain._call, plain._query))

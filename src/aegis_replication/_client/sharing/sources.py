@@ -66,7 +66,7 @@ def _are_unchanged(sources: Sources) -> bool:
     try:
         files = set(sources.values())
         return bool(files) and all(_stamp(path) == stamp or _digest(path) == digest for path, stamp, digest in files)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

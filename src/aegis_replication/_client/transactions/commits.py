@@ -57,13 +57,14 @@ class Commits:
         deadline: float,
         name: str,
         before_attempt: Callable[[], Awaitable[object]] | None = None,
+        kind: type[Coordinator] = Coordinator,
     ) -> BatchResult:
         """Commit all parts atomically. An attempt that hits a lock or is aborted by a leader is retried.
 
         `groups` must have the generations used to compute `parts`. If one is outdated, nothing is written and
         ShardSplit is raised. If a key is reserved, KeyReserved is raised.
         """
-        coordinator = Coordinator(parts)
+        coordinator = kind(parts)
         if before_attempt is not None:
             await before_attempt()  # without a slot, so that an outage leaves the slots to commits on other shards
         await self._acquire_slot(deadline, name)

@@ -28,7 +28,7 @@ class Confirmation:
 
     __slots__ = ("_has_failed", "is_deferred", "is_due", "leaders", "loop", "repeated")
 
-    def __init__(self, earlier: "Confirmation | None") -> None:
+    def __init__(self, earlier: Confirmation | None) -> None:
         self.is_deferred: bool = earlier is not None and earlier.is_deferred  # whether further reads may be unconfirmed
         # Values that come with a reservation are only as recent as the earlier attempt's, so its leaders count too.
         self.leaders: set[tuple[Shard, Term]] = {*earlier.leaders} if earlier and self.is_deferred else set()

@@ -1,7 +1,7 @@
 """The decision log of transactions with external resources, kept in ordinary keys.
 
 A transaction writes its commit record together with its own keys, and recovery writes an abort record to the same key.
-Both require that key to be absent, so only one succeeds. docs/data-files.md describes the keys.
+Both require that key to be absent, so only one succeeds. docs/internals/data-files.md describes the keys.
 """
 
 import asyncio

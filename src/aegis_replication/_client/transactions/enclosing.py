@@ -20,7 +20,7 @@ class Block(Protocol):
 
 # A blocking exit runs in a copy of the context, so it can't remove its entry: the next entry does. The references are
 # weak, so that a finished transaction keeps neither its values nor its client alive.
-_ENTERED: Final[ContextVar[tuple["weakref.ref[Block]", ...]]] = ContextVar("aegis_transactions", default=())
+_ENTERED: Final[ContextVar[tuple[weakref.ref[Block], ...]]] = ContextVar("aegis_transactions", default=())
 
 
 def note_entry(transaction: Block) -> None:

@@ -105,7 +105,7 @@ class Enlistment:
                 )
             await self.rollback()
             raise
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             with suppress(AegisError):
                 await self._resolve(log)
             raise
@@ -132,7 +132,7 @@ class Enlistment:
                 if vote is False:
                     raise PrepareRefused(calls.name, "prepare() returned False")
                 receipts[calls.name] = vote if isinstance(vote, Receipt) else ""
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await self.rollback()
             raise
         return receipts
@@ -141,7 +141,7 @@ class Enlistment:
         """Finish the branches after a commit of unknown outcome. Without a decision, leave them to recovery."""
         try:
             is_committed = await log.decide(self._id)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             logger.warning("transaction %s stays prepared until recover_resources() runs", self._id)
             await self._call_branches("release", self._branches.values())
             raise

@@ -91,7 +91,7 @@ class TransactionResolver:
                 self._sent.add(answer)
         steps.clear()
 
-    def _send(self, shard: GroupId, command: Resolution, seconds: float) -> "asyncio.Future[bytes]":
+    def _send(self, shard: GroupId, command: Resolution, seconds: float) -> asyncio.Future[bytes]:
         """Send a command outside of any session, and return the future of its answer."""
         if shard not in self._groups:
             merged = asyncio.get_running_loop().create_future()
@@ -102,14 +102,14 @@ class TransactionResolver:
         router.send(call)
         return call.future
 
-    def _on_answered(self, shard: GroupId, command: Resolution, answer: "asyncio.Future[bytes]") -> None:
+    def _on_answered(self, shard: GroupId, command: Resolution, answer: asyncio.Future[bytes]) -> None:
         """Queue the follow-up steps of a command if it succeeded."""
         self._sent.discard(answer)
         with suppress(AegisError):
             self.add(steps_after(shard, command, _result_of(command, answer)))
 
 
-def _result_of(command: Resolution, answer: "asyncio.Future[bytes]") -> Any:
+def _result_of(command: Resolution, answer: asyncio.Future[bytes]) -> Any:
     """Return the result in a finished `answer`. A shard that has merged had neither locks nor commit records."""
     try:
         return msgspec.msgpack.decode(answer.result())

@@ -95,7 +95,7 @@ class Worker:
     def __init__(self) -> None:
         self._pool = ThreadPool(1, "aegis-resource")
 
-    def start(self, function: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         """Queue a blocking call, which runs even if the returned future is cancelled."""
         running = run_in_thread(function, *args, pool=self._pool)
         running.add_done_callback(ignore_error)

@@ -90,7 +90,7 @@ class Ticket:
                 _send(group, Reserve(self._owner), _RELEASE_SECONDS)
 
 
-def _send(group: Group, request: Reserve, seconds: float) -> "asyncio.Future[bytes]":
+def _send(group: Group, request: Reserve, seconds: float) -> asyncio.Future[bytes]:
     """Send a request to the leader of `group`, and return the future of its reply."""
     call = group.router.new_call(wire.RESERVE, request, msgspec.msgpack.encode(request), seconds, is_internal=True)
     call.future.add_done_callback(ignore_error)

@@ -292,7 +292,7 @@ class Transaction:
         """End the transaction without writing anything. Does nothing if it has already ended."""
         await self._attempt.rollback()
 
-    async def next_attempt(self, error: Exception) -> "Transaction":
+    async def next_attempt(self, error: Exception) -> Transaction:
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or

@@ -48,7 +48,7 @@ async def find_unsettled(
         """Record one shard's report or error."""
         try:
             parts = await groups[shard].read(Unsettled(only), READ_OPTIONS[QUORUM], seconds, "list transactions")
-        except (ShardSplit, PermissionDenied, Unauthenticated):
+        except ShardSplit, PermissionDenied, Unauthenticated:
             raise
         except AegisError as error:
             silent[shard] = str(error)

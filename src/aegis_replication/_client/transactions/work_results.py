@@ -11,7 +11,6 @@ from io import IOBase
 from reprlib import repr as shortened
 from typing import Any, Final, Protocol
 
-from aegis_replication._client.arguments import Result
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
 
@@ -28,7 +27,7 @@ class HasState(Protocol):
         """The state of the transaction."""
 
 
-async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: HasState) -> Result:
+async def awaitable_result[Result](work: Callable[[Any], Awaitable[Result]], tx: HasState) -> Result:
     """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
     result: object = work(tx)
     if not isawaitable(result):
@@ -42,7 +41,7 @@ async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: HasStat
     return value
 
 
-def blocking_result(work: Callable[[Any], Result], tx: HasState) -> Result:
+def blocking_result[Result](work: Callable[[Any], Result], tx: HasState) -> Result:
     """Return `work(tx)` for the blocking `transact`. Raises InvalidArgument if the result is lazy."""
     result = work(tx)
     if iscoroutine(result):

@@ -9,6 +9,8 @@ from aegis_replication._base.ids import LogIndex, NodeId
 NO_LIMIT: Final = 2**63
 """The index that an empty half of a configuration holds, so that it never holds back the other half."""
 
+_ZEROS: Final = repeat(0)
+
 
 def majority(voter_count: int) -> int:
     """Return the size of a majority of `voter_count` voters."""
@@ -22,8 +24,9 @@ def committed(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) ->
     """
     if not voters:
         return NO_LIMIT
-    held = sorted(map(matches.get, voters, repeat(0)), reverse=True)
-    return held[len(held) // 2]  # as many as a majority hold at least this: majority(n) - 1 is n // 2
+    held = [*map(matches.get, voters, _ZEROS)]
+    held.sort()
+    return held[-1 - len(held) // 2]  # as many as a majority hold at least this: majority(n) - 1 is n // 2
 
 
 def jointly_committed(

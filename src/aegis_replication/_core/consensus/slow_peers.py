@@ -12,9 +12,6 @@ REMEMBERED_MS: Final = 15_000.0
 
 _DEMAND_MS: Final = 3_000.0  # after which a group that has logged nothing gives up its share of the bandwidth
 
-SLOW_DISKS_TIMEOUTS: Final = 24
-"""How many election timeouts a leader or an election waits at most for slow disks: two flushes of 3.6 s by default."""
-
 
 class _Demand(NamedTuple):
     """A group's use of saturated links."""

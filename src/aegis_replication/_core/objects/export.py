@@ -1,4 +1,4 @@
-"""The export format: a copy of all objects with a version and a checksum. See docs/data-files.md."""
+"""The export format: a copy of all objects with a version and a checksum. See docs/internals/data-files.md."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -13,6 +13,9 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, Undecodab
 MAGIC: Final = b"AEGISOBJ"
 _HEAD: Final = MAGIC + b"\x01"  # format 1
 _CHECKSUM_BYTES: Final = 4
+
+PARTIAL_IMPORT: Final = "all objects were imported except"
+"""The words by which a client recognizes the error of an import that has merged the other objects."""
 
 
 def encode_export(pieces: list[Piece]) -> bytes:

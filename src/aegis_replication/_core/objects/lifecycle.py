@@ -22,7 +22,7 @@ class Lifecycle(msgspec.Struct, frozen=True, array_like=True, tag=1):
     generation: Number = 0  # of the latest cut; read contexts carry it
     fence: Number = 0  # read contexts of an earlier generation are refused
 
-    def join(self, other: "Lifecycle", marks: Versions) -> "Lifecycle":
+    def join(self, other: Lifecycle, marks: Versions) -> Lifecycle:
         """Return the maximum of both, restricted to the actors in `marks`."""
         deleted = dict(self.deleted)
         advance(deleted, other.deleted)
@@ -65,14 +65,14 @@ class Horizon(msgspec.Struct, array_like=True, tag=2):
     is_complete: bool = False  # in a copy: an object that the copy lacks doesn't exist at its source
     imported: Versions = {}  # actors that may still run in another cluster, which alone may add up their totals
 
-    def merge(self, other: "Horizon") -> None:
+    def merge(self, other: Horizon) -> None:
         """Merge `other` into this horizon."""
         advance(self.floor, other.floor)
         advance(self.retired, other.retired)
         advance(self.folds, other.folds)
         advance(self.imported, other.imported)
 
-    def conflicts(self, seen: Versions, other: "Horizon", other_seen: Versions) -> bool:
+    def conflicts(self, seen: Versions, other: Horizon, other_seen: Versions) -> bool:
         """Return whether merging two stores could bring back removed entries or miscount."""
         for retired, later in ((self.retired, other_seen), (other.retired, seen)):
             if any(later.get(actor, 0) > last for actor, last in retired.items()):

@@ -97,6 +97,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
 
     result: Any = None
     marks: Versions = {}
+    is_from_outsider: bool = False  # of a query: the node's peers refuse it, so it receives no more updates
 
 
 def check_name(name: object) -> None:

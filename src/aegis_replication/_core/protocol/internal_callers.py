@@ -3,7 +3,7 @@
 from typing import Final
 
 PRUNING_CONNECTION: Final = -(2**60)
-"""The connection of a recorded engine's pruning. The host drops its replies."""
+"""The connection of a recorded engine's pruning and adoption. The host drops its replies."""
 
 LEADER_CONNECTION_BASE: Final = -(2**61)
 """The base of the connections of a leader's ticks and periodic commands. Each group subtracts its id."""

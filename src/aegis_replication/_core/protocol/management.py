@@ -176,6 +176,7 @@ class ShardOverview(msgspec.Struct, frozen=True):
     splits: int = 0  # since the cluster began
     merging: dict[GroupId, GroupId] = {}  # for each shard that is ordered to merge: its receiver
     merges: int = 0  # since the cluster began
+    online_split_bytes: int | None = None  # for an engine with `shard_by`: the size above which a shard splits now
 
     @property
     def keys(self) -> int | None:

@@ -35,7 +35,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Downtime:
-    """The readings of a node's groups. The engine and all its replicas share this object."""
+    """The readings of a node's groups. `Groups` and all its replicas share this object."""
 
     def __init__(self, readings: Mapping[GroupId, Reading] = {}, *, has_remote_clients: bool = True) -> None:
         self.readings = dict(readings)  # empty unless the node is sole

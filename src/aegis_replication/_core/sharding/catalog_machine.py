@@ -1,25 +1,19 @@
-"""The machines of a sharded cluster: that of the catalog, and that of a shard.
+"""The machine of the catalog.
 
-The catalog's machine decides nothing. Its leader computes each revision, so nodes of different versions can't disagree.
+It decides nothing. Its leader computes each revision, so nodes of different versions can't disagree.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._core.sharding.merge_machine import MergingState
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine.base import MachineBase
-from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
-from aegis_replication.state_machine.store import OrderedStore
-
-_SESSION_RESULT_BYTES: Final = 8 * 1024 * 1024
-_SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
-"""Bytes of results that one session, and all sessions of a shard, may keep. They decide states: never change them."""
+from aegis_replication.state_machine.sessions import SessionMachine
 
 
 class Revise(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -84,17 +78,3 @@ def catalog_of(machine: Any) -> Catalog:
     """Return the catalog that a machine of `catalog_machine` has applied."""
     catalog: Catalog = machine.inner.catalog
     return catalog
-
-
-def shard_machine(
-    *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS, store: OrderedStore | None = None
-) -> SessionMachine:
-    """Return a new machine for a shard. It caches fewer results than an unsharded one, because a node has many."""
-    machine: SessionMachine = SessionMachine(
-        MergingState(lambda *closed: machine.close_sequence(*closed), store, lambda other: machine.adopt(other)),
-        sessions_max=sessions_max,
-        idle_ms=idle_ms,
-        result_bytes_max=_SESSION_RESULT_BYTES,
-        all_result_bytes_max=_SHARD_RESULT_BYTES,
-    )
-    return machine

@@ -8,7 +8,7 @@ Reading order:
 4. `resolution`: how the outcome reaches every participant, also after the client has died.
 5. `lock_waits`, `reservations`: the queues in a leader's memory that provide fairness.
 6. `message_sets`, `decision_keys`: what clients may send, and how to recognize a commit with external resources.
-7. `engine_steps`, `engine_participant`: the same protocol for a storage engine, whose parts lock a whole shard.
+7. `engine_steps`: the same messages for a storage engine, whose participant is in `_core.engines`.
 8. `atomic_commit`: an independent, public two-phase commit for a program's own resources.
 
 Invariants:
@@ -16,8 +16,6 @@ Invariants:
 - A transaction is committed if and only if its Commit was applied in the log of its primary shard.
 - A prepared part keeps its locks until it is resolved, so it can still be applied with the same results.
 - Every lock belongs to a prepared part, and an exclusive lock to only one.
-- An engine's shard has at most one holder, and its data doesn't change while it is held.
-- A change of that holder is stored with the batch that makes it.
 - A write waits only for a reservation that is active and older.
 - A command waits for a lock only while its transaction holds none in a higher shard, so there is no deadlock.
 - Safety doesn't depend on anything in a leader's memory. Losing a queue costs at most a retry.

@@ -4,6 +4,7 @@ Their tags continue those in `commands`. docs/internals/why-it-is-safe.md descri
 """
 
 import struct
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
@@ -23,11 +24,24 @@ ABORT_AFTER_MS_MAX: Final = 16_000
 ITEMS_MAX: Final = 1_000
 """The most items of one Decide, Resolve or Forget, and the most rows of each kind that Unsettled returns."""
 
+NEEDS_ALL_SHARDS: Final = "SharedTable"
+"""The kind of CommandFailed by which an engine makes `call_all` send its command again, with an Agreement."""
+
 _ID: Final = struct.Struct(f">I{SESSION_BYTES}sQ")
 _ITEM_LIMIT: Final = msgspec.Meta(max_length=ITEMS_MAX)
 
 TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, max_length=_ID.size)]
 """Identifies a transaction by its Commit: the primary shard, which decides it, a session there, and a sequence."""
+
+
+class Agreement(StrictArray, frozen=True):
+    """The condition of a part whose only command runs in all shards, and so may change the data that they all have.
+
+    The part gets a further result, its checksum of that data. It is refused unless that equals each of `checksums`,
+    which are the other shards' in a Commit. No log holds this, because a recording takes the place of the part.
+    """
+
+    checksums: tuple[bytes, ...] = ()
 
 
 class Vote(_Result, frozen=True):
@@ -168,6 +182,11 @@ IGNORING_LOCKS: Final = b"\x92\x28"
 """The prefix that turns an encoded query into [40, query], which reads the last resolved values of locked keys."""
 
 
+def agreeing(part: Batch, checksums: Iterable[bytes] = ()) -> Batch:
+    """Return a part of an engine's commands with an Agreement, as a client sends it."""
+    return msgspec.structs.replace(part, conditions=(Agreement((*sorted(checksums),)),))
+
+
 def transaction_id(anchor: GroupId, session: SessionId, sequence: int) -> TransactionId:
     """Return the id of the transaction whose Commit has this shard, session and sequence."""
     return _ID.pack(anchor, session, sequence)
@@ -195,7 +214,7 @@ def parse_id(text: str) -> TransactionId:
         anchor, session, sequence = str(text).split("-")
         if len(session) == 2 * SESSION_BYTES:
             return transaction_id(int(anchor), bytes.fromhex(session), int(sequence))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         pass
     raise InvalidArgument(f"{text!r} is not a transaction id: give the complete id, as `aegis tx list` prints it")
 

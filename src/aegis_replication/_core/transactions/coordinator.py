@@ -7,6 +7,8 @@ command waits for a lock only while its transaction holds none in a higher shard
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication._core.transactions.commands import (
     ABORT_AFTER_MS,
@@ -14,6 +16,7 @@ from aegis_replication._core.transactions.commands import (
     Commit,
     Prepare,
     Vote,
+    agreeing,
     transaction_id,
 )
 from aegis_replication._core.transactions.resolution import Step, decide_step, resolve_step
@@ -149,3 +152,28 @@ class Coordinator:
                 # Only a DeleteRange is in several parts, and its counts add up.
                 results[position] = results[position] + result if position in results else result
         return BatchResult(True, tuple([results[position] for position in sorted(results)]))
+
+
+class AgreeingCoordinator(Coordinator):
+    """The Coordinator of an engine's command for all shards. The primary commits only if all have the same checksum."""
+
+    __slots__ = ("_checksums",)
+
+    def begin(self, session: SessionId, sequence: int) -> None:
+        """Begin an attempt."""
+        super().begin(session, sequence)
+        self._checksums: set[bytes] = set()
+
+    def next_round(self) -> Mapping[GroupId, Prepare | Commit]:
+        """Return the commands to send now, each with an Agreement. Only that of the Commit has checksums."""
+        return {
+            shard: replace(step, part=agreeing(step.part, self._checksums if shard == self.anchor else ()))
+            for shard, step in super().next_round().items()
+        }
+
+    def on_vote(self, shard: GroupId, vote: Vote) -> None:
+        """Record a shard's vote, whose last result is its checksum."""
+        if vote.verdict in ("prepared", "committed"):
+            self._checksums.add(vote.results[-1])
+            vote = replace(vote, results=vote.results[:-1])
+        super().on_vote(shard, vote)

@@ -43,7 +43,7 @@ class _Known(NamedTuple):
     written: tuple[_Rows, ...]  # all up to the last merge
 
     @classmethod
-    def nothing(cls, origin: Origin) -> "_Known":
+    def nothing(cls, origin: Origin) -> _Known:
         """Return the knowledge of a replica that hasn't applied the merge: any key may have changed."""
         return cls((_Rows(Trimmed(origin.floor)),), (_Rows(Trimmed(origin.last + 1)),))
 
@@ -51,7 +51,7 @@ class _Known(NamedTuple):
 class Side(NamedTuple):
     """One of the two histories of a merge."""
 
-    ancestry: "Ancestry"
+    ancestry: Ancestry
     id: int
     tokens: Span  # all on its side of the boundary
     floor: int
@@ -87,7 +87,7 @@ class Ancestry:
         return tuple(replace(part, unchanged_since=lost.last_lost(start, end)) for part, lost in self._lost.items())
 
     @classmethod
-    def with_origins(cls, sides: Iterable[tuple[Side, int]]) -> "Ancestry":
+    def with_origins(cls, sides: Iterable[tuple[Side, int]]) -> Ancestry:
         """Return an ancestry with only the origins of a merge. Each side comes with the offset of its revisions."""
         known = {origin: each for side, offset in sides for origin, each in _origins_of(side, offset).items()}
         joined = cls(tuple(sorted(known, key=lambda each: each.age)[:ORIGINS_MAX]))

@@ -62,7 +62,7 @@ class KeyChanges:
             del self._last_removals[key]
             self._removed.remove(key)
 
-    def absorb(self, other: "KeyChanges") -> Steps:
+    def absorb(self, other: KeyChanges) -> Steps:
         """Add the rows of other keys, in steps."""
         self._rows |= other._rows
         for key, row in other._last_removals.items():
@@ -132,7 +132,7 @@ class History:
             self._last_multi_row_revision = row[0]
         self._last_appended_revision = row[0]
 
-    def absorb(self, other: "History", rows: Iterator[HistoryRow]) -> Steps:
+    def absorb(self, other: History, rows: Iterator[HistoryRow]) -> Steps:
         """Add the rows of a history of other keys, in steps. `rows` has those of both, in their new order."""
         self.rows = queue = MemoryRowQueue()
         while step := [*islice(rows, STEP_KEYS)]:

@@ -34,7 +34,7 @@ class Trimmed:
     lost, but never understates it.
     """
 
-    def __init__(self, horizon: int, watched_by: Iterable["Trimmed"] = ()) -> None:
+    def __init__(self, horizon: int, watched_by: Iterable[Trimmed] = ()) -> None:
         self.horizon_revision = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history
         self._size_bytes = 0
@@ -102,7 +102,7 @@ class Trimmed:
             self.lose(row)
         self.rows, self._size_bytes = [], 0
 
-    def split_off(self, is_moved: Callable[[bytes], bool]) -> "Trimmed":
+    def split_off(self, is_moved: Callable[[bytes], bool]) -> Trimmed:
         """Remove the kept rows of the keys that a split moves, and return them with a copy of the summary."""
         self._summarize()
         other, rows, self.rows = Trimmed(self.horizon_revision), self.rows, []
@@ -113,7 +113,7 @@ class Trimmed:
         self._size_bytes -= other._size_bytes
         return other
 
-    def union(self, other: "Trimmed", *, above: int = 0) -> "Trimmed":
+    def union(self, other: Trimmed, *, above: int = 0) -> Trimmed:
         """Return a summary of what either has lost. Up to the revision `above`, `other` has lost nothing more."""
         self._summarize()
         other._summarize()

@@ -75,7 +75,7 @@ class _KeyNumbers(msgspec.Struct, array_like=True):
         """Return the keys whose numbers are higher than `lowest`."""
         return [key for key, number in self.numbers.items() if number > lowest]
 
-    def select(self, is_wanted: Callable[[bytes], bool]) -> "_KeyNumbers":
+    def select(self, is_wanted: Callable[[bytes], bool]) -> _KeyNumbers:
         """Return a copy with the wanted keys."""
         numbers = {key: number for key, number in self.numbers.items() if is_wanted(key)}
         return _KeyNumbers(numbers, sum(map(len, numbers)))
@@ -133,7 +133,7 @@ class Registration(msgspec.Struct, array_like=True):
             rest = scanned[1]
             self.span, self.forgotten = (rest, span[1]) if rest and contains(span, rest) else None, revision
 
-    def select(self, is_wanted: Callable[[bytes], bool], bounds: Span = _ALL_KEYS) -> "Registration":
+    def select(self, is_wanted: Callable[[bytes], bool], bounds: Span = _ALL_KEYS) -> Registration:
         """Return a copy for a new generation, with the marks of the wanted keys, which lie within `bounds`."""
         # No client clears a range in a shard outside of the collection, and a merge would bring it back.
         span = self.span if self.span and intersection(self.span, bounds) else None
@@ -313,14 +313,14 @@ class IndexMarks:
 
     # --- splits, merges and snapshots ---
 
-    def split(self, cut: Cut) -> tuple["IndexMarks", "IndexMarks"]:
+    def split(self, cut: Cut) -> tuple[IndexMarks, IndexMarks]:
         """Return the state of the side that stays and of the side that moves: all indexes, with their keys' marks."""
         lower, upper = (_ALL_KEYS, _ALL_KEYS) if cut.is_hashed else ((b"", cut.at), (cut.at, None))
         stays = [each.select(lambda key: not cut.moves(key), lower) for each in self]
         moves = [each.select(cut.moves, upper) for each in self]
         return IndexMarks(stays, self.sequence), IndexMarks(moves, self.sequence)
 
-    def absorb(self, donor: "IndexMarks") -> None:
+    def absorb(self, donor: IndexMarks) -> None:
         """Add the indexes and marks of a merged shard. An index that either shard has sealed is sealed."""
         self.sequence = max(self.sequence, donor.sequence)
         for theirs in donor:
@@ -342,7 +342,7 @@ class IndexMarks:
         return [*map(_encode, chain([(KEYS_AND_VALUES, SnapshotFormat.INDEXES, self._count, self.sequence)], self))]
 
     @classmethod
-    def restore(cls, first: bytes, stream: Iterator[bytes]) -> Generator[None, None, tuple["IndexMarks", bytes]]:
+    def restore(cls, first: bytes, stream: Iterator[bytes]) -> Generator[None, None, tuple[IndexMarks, bytes]]:
         """Read the pieces of `freeze`, if `first` is one of them. Return their state, and the next piece."""
         if first[: len(_HEAD_PREFIX)] != _HEAD_PREFIX:
             return cls(), first

@@ -55,7 +55,7 @@ class EncodedInstance(msgspec.Struct):
     draft: Any = None  # the Draft on which this node ran the last command
 
     @classmethod
-    def from_row(cls, row: bytes) -> "EncodedInstance":
+    def from_row(cls, row: bytes) -> EncodedInstance:
         """Return the instance that `to_row` wrote."""
         found: Any = _decode_row(row)
         return cls(found.token, found.clock_ms, found.values, sum(map(len, found.values.values())))
@@ -65,7 +65,7 @@ class EncodedInstance(msgspec.Struct):
         values = {name: each if type(each) is bytes else as_bytes(each) for name, each in sorted(self.values.items())}
         return _encode((self.clock_ms, values) if self.token == CALLS_TOKEN else (self.clock_ms, values, self.token))
 
-    def copy(self) -> "EncodedInstance":
+    def copy(self) -> EncodedInstance:
         """Return a copy that later changes don't affect."""
         values = {name: each if isinstance(each, bytes) else each.copy() for name, each in self.values.items()}
         return EncodedInstance(self.token, self.clock_ms, values, self.size_bytes)

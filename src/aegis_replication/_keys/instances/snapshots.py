@@ -125,9 +125,7 @@ def restore_table(table: InstanceTable, head: TableHead, stream: Iterator[bytes]
         raise ProtocolError(f"a snapshot of {head.rows} instances of {head.class_name} has {len(table.rows)}")
 
 
-def restore_values(
-    instance: EncodedInstance, names: Sequence[str], stream: Iterable[Any]
-) -> Generator[int, None, None]:
+def restore_values(instance: EncodedInstance, names: Sequence[str], stream: Iterable[Any]) -> Generator[int]:
     """Give an instance the attributes whose parts `named_parts` has yielded, in steps."""
     parts: dict[str, list[bytes]] = {name: [] for name in names}
     for name, part in stream:

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from aegis_replication._keys.instances.classes import InstanceClass, Unreadable
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, edit_row
+from aegis_replication._keys.instances.meanings import find_conflict, set_apart, unknown_fields
 from aegis_replication._keys.instances.messages import (
-    FIELDS_SUFFIX,
     Change,
     EditItems,
     Effect,
@@ -22,6 +22,7 @@ from aegis_replication._keys.instances.messages import (
     Meanings,
     Replace,
 )
+from aegis_replication.log.frames import FORMAT_MERGED_MEANINGS
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.store import OrderedStore, copy_items
@@ -158,11 +159,12 @@ class InstanceTable:
         self.rows.put(key, (instance.to_row(), item[1]))
         return 1 + instance.size_bytes // _BYTES_PER_KEY
 
-    def absorb(self, source: "InstanceTable") -> Steps:
+    def absorb(self, source: InstanceTable, entry_format: int) -> Steps:
         """Add the instances of a table with other keys, in steps."""
         yield from copy_items(source.rows, self.rows)
         self.attribute_names |= source.attribute_names
-        self.add_meanings(source.meanings)
+        is_old = entry_format < FORMAT_MERGED_MEANINGS
+        self.add_meanings(source.meanings if is_old else set_apart(source.meanings, self.meanings))
         self.active |= source.active
         self.oversized |= source.oversized
         self.deferred_commands += source.deferred_commands
@@ -173,17 +175,14 @@ class InstanceTable:
         """Record the enum members and fields that are new, and compare all with those of this node's class."""
         self.meanings = self.meanings | {path: each | self.meanings.get(path, {}) for path, each in meanings.items()}
         own = {} if self.cls is None else self.cls.meanings
-        self.conflict = _find_conflict(self.meanings, own)
+        self.conflict = "" if self.cls is None else find_conflict(self.meanings, self.cls.readings)
         self.lacks_meanings = any(each.keys() - self.meanings.get(path, ()) for path, each in own.items())
 
     def unclaimed(self) -> Iterator[str]:
         """Yield the attributes and fields that were stored, and that this node's class neither has nor has removed."""
         if (cls := self.cls) is not None and cls.known_attributes:  # a shared node's stand-in has none
             yield from (f"{cls.kind}.{name}" for name in self.attribute_names if name not in cls.known_attributes)
-            for path in self.meanings.keys() & cls.meanings:
-                if path.endswith(FIELDS_SUFFIX):
-                    names = self.meanings[path].keys() - cls.meanings[path]
-                    yield from (f"{path.removesuffix(FIELDS_SUFFIX)}.{name}" for name in names)
+            yield from unknown_fields(self.meanings, cls.meanings)
 
     # --- decoded copies for queries ---
 
@@ -211,18 +210,3 @@ class InstanceTable:
             items.append(KeyValue(key, b"", 0))
             size += len(key) + len(item[0])
         return Page(tuple(items), None)
-
-
-def _find_conflict(stored: Meanings, own: Meanings) -> str:
-    """Say how a class with the meanings `own` would misread data that has the meanings `stored`; "" if it wouldn't."""
-    for path in sorted(stored.keys() & own):
-        members = own[path]
-        for name, value in stored[path].items():
-            if name in members and members[name] != value:
-                return f"{path} was stored with {name} = {value}, which this class makes {members[name]}: restore that"
-            # A number that has another name may have been reused. Release 0.3.0 has recorded text values too.
-            is_reused = name not in members and value.lstrip("-").isdigit() and value in members.values()
-            if is_reused and not any(members.get(alias) == value == each for alias, each in stored[path].items()):
-                other = next(each for each in members if members[each] == value)
-                return f"{path} was stored with {name} = {value}, which this class calls {other}: keep the name {name}"
-    return ""

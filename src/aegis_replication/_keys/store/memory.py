@@ -206,7 +206,7 @@ class MemoryStore:
                 on_removed(items)
             yield from items
 
-    def open_sibling(self) -> "MemoryStore":
+    def open_sibling(self) -> MemoryStore:
         """Return a new, independent store."""
         return MemoryStore()
 

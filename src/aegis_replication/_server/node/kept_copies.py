@@ -1,12 +1,13 @@
-"""Reports the copies that a node keeps of states which have differed from those of the other replicas."""
+"""Reports the copies that a node keeps of states which have differed, of abandoned shards, and of pruned rows."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from aegis_replication._base.sqlite_files import PRUNED_NAME
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.state_machine._redaction import prefixed
 from aegis_replication.storage.base import Storage
-from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage
+from aegis_replication.storage.directory import ABANDONED_PREFIX, MACHINES_NAME, DirectoryStorage
 from aegis_replication.storage.outvoted import OUTVOTED
 
 _NAMES_MAX = 4
@@ -24,3 +25,13 @@ def kept_copy_warnings(storage: Storage, replicas: Iterable[Replica]) -> Iterato
                 len(copies) > _NAMES_MAX
             )
             yield f"it keeps states that have differed from other replicas' in {names}: inspect and delete them"
+        if abandoned := sorted(map(str, Path(storage.path, MACHINES_NAME).glob(f"{ABANDONED_PREFIX}*"))):
+            yield (
+                f"it keeps old files of shards that a recovery has abandoned in {', '.join(abandoned)}: store any data "
+                "that you need from them, and delete them"
+            )
+        if (pruned := Path(storage.path, MACHINES_NAME, PRUNED_NAME)).exists():
+            yield (
+                "a split of the previous release has ended by shard_by, which loses rows if it names a wrong column. "
+                f"{pruned} has all rows that it has deleted here: store any that are missing, and delete that directory"
+            )

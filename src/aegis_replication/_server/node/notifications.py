@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, GroupId, NodeId
+from aegis_replication._core.assembly.sharded_groups import ShardedGroups
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged, SaveSnapshot, StoreChunk
-from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.node.event_streams import EventStreams
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.events import ClockLeapt, MembersChanged
@@ -176,25 +176,25 @@ def _routine_log_level(group: GroupId) -> int:
 class CatalogNotifications:
     """Logs the settings that the catalog overrides, and the end of decommissioning. Call `check` after each turn."""
 
-    def __init__(self, engine: ShardedEngine, settings: ShardSettings) -> None:
-        self._engine, self._settings = engine, settings
+    def __init__(self, groups: ShardedGroups, settings: ShardSettings) -> None:
+        self._groups, self._settings = groups, settings
         self._has_compared_settings = self._was_decommissioned = False
 
     def check(self) -> None:
         """Compare the node's settings with the first catalog that it knows, and say when the node is decommissioned."""
-        engine = self._engine
-        if not self._has_compared_settings and engine.catalog.revision:
+        groups = self._groups
+        if not self._has_compared_settings and groups.catalog.revision:
             self._has_compared_settings = True
-            for difference in self._settings.differences(engine.catalog.sharding):
-                log.warning("node=%s: %s", engine.node, difference)
-        if not self._was_decommissioned and is_decommissioned(engine):
+            for difference in self._settings.differences(groups.catalog.sharding):
+                log.warning("node=%s: %s", groups.node, difference)
+        if not self._was_decommissioned and is_decommissioned(groups):
             self._was_decommissioned = True
-            log.warning("node=%s: %s", engine.node, DECOMMISSIONED_TEXT)
+            log.warning("node=%s: %s", groups.node, DECOMMISSIONED_TEXT)
 
 
-def is_decommissioned(engine: ShardedEngine) -> bool:
+def is_decommissioned(groups: ShardedGroups) -> bool:
     """Return whether the node was asked to leave, has transferred all its replicas, and is no longer a member."""
-    row = engine.catalog.nodes.get(engine.node)
+    row = groups.catalog.nodes.get(groups.node)
     if row is None or row.wanted != "leaving":
         return False
-    return engine.node not in engine.home.raft.configuration.members and not engine.catalog.held_by(engine.node)
+    return groups.node not in groups.home.raft.configuration.members and not groups.catalog.held_by(groups.node)

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from aegis_replication._base import clock
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.groups.groups import Groups
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
@@ -22,11 +22,11 @@ from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsO
 
 
 class TurnHost:
-    """Executes the effects of a real node. Implements `_core.engine.turn.Host`."""
+    """Executes the effects of a real node. Implements `_core.groups.turn.Host`."""
 
     def __init__(
         self,
-        engine: ReplicationEngine,
+        groups: Groups,
         *,
         storage: Storage,
         peers: PeerTransport,
@@ -37,7 +37,7 @@ class TurnHost:
         snapshot_work: SnapshotWork,
         room_watch: RoomWatch,
     ) -> None:
-        self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, notifications
+        self._groups, self._peers, self._client_ports, self._notifications = groups, peers, client_ports, notifications
         self._storage = storage
         self._audit = audit
         self._log_work, self._snapshot_work, self._room_watch = log_work, snapshot_work, room_watch
@@ -47,7 +47,7 @@ class TurnHost:
         """Report the cluster id to clients."""
         for port in self._client_ports:
             if isinstance(port, ReportsOrigin):
-                port.set_cluster_origin(self._engine.origin)
+                port.set_cluster_origin(self._groups.origin)
 
     def now_ms(self) -> float:
         """Read the node's clock."""
@@ -59,7 +59,7 @@ class TurnHost:
         if not messages:
             return
         # Coalesced heartbeats name the catalog's group, so equal ends prove nothing on a sharded node.
-        is_joined = messages[0][1] != messages[-1][1] or (self._engine.is_sharded and len(messages) > 1)
+        is_joined = messages[0][1] != messages[-1][1] or (self._groups.is_sharded and len(messages) > 1)
         by_peer: defaultdict[NodeId, list[tuple[bytes, bool]]] = defaultdict(list)
         encoded: tuple[GroupId, wire.PeerMessage] | None = None
         packet, is_bulk = b"", False
@@ -75,7 +75,7 @@ class TurnHost:
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Set the peers and their addresses, and update the peer info sent in handshakes."""
-        self._peers.set_introduction(self._engine.peer_info)
+        self._peers.set_introduction(self._groups.peer_info)
         self._peers.set_peers(peers)
         self._report_origin()
 

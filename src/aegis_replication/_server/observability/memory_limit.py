@@ -75,6 +75,6 @@ def _read_use(directory: Path, version: _Version) -> MemoryUse | None:
         used_bytes = sum(int(figures.get(key, 0)) for key in version.used_keys)
         # Version 1 also shows the limit of an ancestor that a container can't see.
         limit_bytes = min(limit_bytes, int(figures.get("hierarchical_memory_limit", limit_bytes)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return MemoryUse(used_bytes, limit_bytes) if 0 < limit_bytes < _UNLIMITED_BYTES else None

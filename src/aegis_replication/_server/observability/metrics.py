@@ -77,7 +77,7 @@ METRICS: Final = (
     _gauge("raft_peer_last_contact_seconds", "time since the peer's last message; leader only", "group", "peer"),
     _histogram(
         "engine_duration",
-        "a storage engine's work: start, command, batch (which includes its commands), dry_run, query, flush, "
+        "a storage engine's work: start, command, batch, dry_run (either includes its commands), query, flush, "
         "checkpoint, copy, digest, backup, load or stop",
         "group",
         "work",

@@ -32,7 +32,7 @@ def print_stderr(line: str) -> None:
     try:
         if stream is not None and _wait_writable(stream):
             print(printable(line), file=stream, flush=True)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
 
 
@@ -40,7 +40,7 @@ def _wait_writable(stream: TextIO) -> bool:
     """Return whether the stream becomes writable within a second."""
     try:
         return wait_writable(stream.fileno(), _TIMEOUT_MS)
-    except (io.UnsupportedOperation, AttributeError):  # a stream in memory
+    except io.UnsupportedOperation, AttributeError:  # a stream in memory
         return True
 
 

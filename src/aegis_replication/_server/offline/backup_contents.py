@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, GroupId
 from aegis_replication._core.auth.rules import list_users
 from aegis_replication._core.consensus.configuration import decode_configuration
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication._core.transactions.commands import Resolve, TransactionId
 from aegis_replication._core.transactions.intents import Intents
@@ -57,7 +57,7 @@ class CountingStore(MemoryStore):
             yield
         self.rows = ()
 
-    def open_sibling(self) -> "CountingStore":
+    def open_sibling(self) -> CountingStore:
         """Return a store for the instances of a class."""
         return CountingStore()
 

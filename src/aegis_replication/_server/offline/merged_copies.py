@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._core.sharding.merge_machine import MergeProgress, MergingState, TakeOver, merging_state_of
+from aegis_replication._core.keys.shards.merge_machine import MergeProgress, MergingState, TakeOver, merging_state_of
 from aegis_replication._keys.instances.messages import DeleteInstance
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import ShardMap

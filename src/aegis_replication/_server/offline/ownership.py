@@ -75,7 +75,7 @@ def keeping_node_owner(directory: str | None) -> AbstractContextManager[None]:
     try:
         if directory and os.stat(os.path.join(directory, IDENTITY_NAME)).st_uid:
             return keeping_owner(directory)
-    except (OSError, ValueError):  # the node is new, or its start will report the problem
+    except OSError, ValueError:  # the node is new, or its start will report the problem
         pass
     return nullcontext()
 

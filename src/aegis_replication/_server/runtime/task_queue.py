@@ -4,17 +4,14 @@ from collections import deque
 from collections.abc import Iterator
 from queue import SimpleQueue
 from threading import Lock
-from typing import Generic, TypeVar
-
-_Task = TypeVar("_Task")
 
 
-class TaskQueue(Generic[_Task]):
+class TaskQueue[Task]:
     """A queue whose threads sleep until they are woken, and then take tasks until none is left."""
 
     def __init__(self, threads: int) -> None:
         self._threads = threads
-        self._tasks: deque[_Task] = deque()
+        self._tasks: deque[Task] = deque()
         self.put = self._tasks.append  # wakes no thread
         self._wakeups: SimpleQueue[Lock | None] = SimpleQueue()  # None ends a thread
 
@@ -31,7 +28,7 @@ class TaskQueue(Generic[_Task]):
             if self._wakeups.qsize() < self._threads:
                 self.wake_one()
 
-    def __iter__(self) -> Iterator[_Task]:
+    def __iter__(self) -> Iterator[Task]:
         """In a thread: yield tasks until the queue is closed."""
         while (busy := self._wakeups.get()) is not None:
             try:

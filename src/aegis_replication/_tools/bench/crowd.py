@@ -37,7 +37,7 @@ def hold_connections(address: str, tls: Tls | None, *, idle: int, slow: int) -> 
     trickling.result()
 
 
-def _send_bytes_slowly(callers: "list[_SlowClient]", stop: threading.Event) -> None:
+def _send_bytes_slowly(callers: list[_SlowClient], stop: threading.Event) -> None:
     """Let the callers send their bytes in turn, until `stop` is set."""
     while callers:
         for caller in callers:

@@ -66,7 +66,7 @@ class LoadResult(msgspec.Struct):
 
 
 @contextmanager
-def measuring(result: LoadResult, latencies: "array[float]") -> Iterator[None]:
+def measuring(result: LoadResult, latencies: array[float]) -> Iterator[None]:
     """Record in `result` the duration and CPU time of the block, and the latencies (seconds) that it appends."""
     del latencies[:]  # those of the warm-up
     cpu, began = time.process_time(), time.perf_counter()
@@ -117,7 +117,7 @@ class _LeaderConnection:
 
     __slots__ = ("receive_buffer", "client", "connection", "packets", "socket", "unsent_bytes")
 
-    def __init__(self, client: "_Client", address: str, leaders: Leaders) -> None:
+    def __init__(self, client: _Client, address: str, leaders: Leaders) -> None:
         self.client = client
         self.connection = Connection(address, timeout=10.0, tls=leaders.tls, login=leaders.login)
         self.socket = self.connection.socket
@@ -236,7 +236,7 @@ class LoadGenerator:
         """Send as much as the socket accepts, and return whether everything was sent."""
         try:
             sent = link.socket.send(link.unsent_bytes)
-        except (BlockingIOError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantWriteError:
             return False
         link.unsent_bytes = link.unsent_bytes[sent:]
         return not link.unsent_bytes

@@ -40,7 +40,7 @@ def expand_demo_addresses(address: str) -> list[str]:
         path = runtime_path(_DIRECTORY_NAME)
         nodes = read_state(path).get("nodes", {}) if is_private(path) else {}
         addresses = [str(each) for each in nodes.values()]
-    except (OSError, AttributeError):  # no demo here, or a damaged state file
+    except OSError, AttributeError:  # no demo here, or a damaged state file
         addresses = []
     return addresses if address in addresses else [address]
 
@@ -84,7 +84,7 @@ class ControlServer:
             answer = await self._handler(request)
         except AegisError as error:
             answer = {"error": str(error), "notes": getattr(error, "__notes__", [])}
-        except (TimeoutError, ValueError, OSError):
+        except TimeoutError, ValueError, OSError:
             answer = {"error": "one line of JSON was expected"}
         writer.write(json.dumps(answer).encode() + b"\n")
         with suppress(OSError):  # the client has disconnected
@@ -97,7 +97,7 @@ def read_state(directory: Path) -> dict[str, Any]:
     """Return the contents of the demo's state file; {} if it is missing or invalid."""
     try:
         state = json.loads((directory / "state.json").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return state if isinstance(state, dict) else {}
 
@@ -112,7 +112,7 @@ def send_control_request(request: dict[str, Any]) -> dict[str, Any]:
         with local_sockets.connect(str(path), _ASK_SECONDS) as connection, connection.makefile("rb") as reader:
             connection.sendall(json.dumps(request).encode() + b"\n")
             answer = json.loads(reader.readline())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise Unavailable("no demo is running: start one with  aegis demo") from None
     if "error" in answer:
         error = AegisError(answer["error"])

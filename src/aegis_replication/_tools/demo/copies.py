@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId, Term
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, HardState, Kind, RecoveredGroup

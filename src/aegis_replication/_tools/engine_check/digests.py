@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._server.storage_engines.adapter import encode_position
+from aegis_replication._server.engines.adapter import encode_position
 from aegis_replication._tools.engine_check.driver import Mistake, blaming, require
 from aegis_replication.storage_engine import StorageEngine
 

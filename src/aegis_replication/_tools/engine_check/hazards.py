@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from aegis_replication._core.sharding.engine_batches import batch_field, with_items
 from aegis_replication._tools.engine_check.driver import Mistake, blaming
 from aegis_replication._tools.engine_check.history import History, contrast
 from aegis_replication._tools.engine_check.splits import SplitCheck
+from aegis_replication.state_machine._shard_keys import batch_field, with_items
 
 _LATE_REFUSAL: Final = "a handler applies some items of a batch before it refuses (check all items first)"
 _SHARED_FILES: Final = (

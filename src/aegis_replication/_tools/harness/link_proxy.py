@@ -107,13 +107,13 @@ class LinkProxy:
         """Return how many bytes from `source` to `target` wait in the proxy."""
         return sum(pipe.delayed_bytes for pipe in self._link(source, target).pipes)
 
-    def _link(self, source: NodeId, target: NodeId) -> "_Link":
+    def _link(self, source: NodeId, target: NodeId) -> _Link:
         """Return the link of a path that exists."""
         link = self._links.get((source, target))
         assert link is not None, f"no link from {source} to {target}: the nodes are {', '.join(self.targets)}"
         return link
 
-    def links_between(self, source: NodeId, target: NodeId) -> "tuple[_Link, _Link] | None":
+    def links_between(self, source: NodeId, target: NodeId) -> tuple[_Link, _Link] | None:
         """Return both directions of a new connection from `source` to `target`; None if it is to be reset."""
         there, back = self._links.get((source, target)), self._links.get((target, source))
         if there is None or back is None or there.is_cut or back.is_cut:

@@ -3,12 +3,9 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
-async def wait_until(
+async def wait_until[Result](
     probe: Callable[[], Awaitable[Result]], *, seconds: float = math.inf, interval: float = 0.1
 ) -> Result:
     """Call `probe` until it returns a true value or `seconds` have passed, and return its last result.

@@ -153,9 +153,9 @@ class AppendClient:
             else:
                 await self._database.transact(work)
             attempts[-1].outcome = "committed"
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             attempts[-1].outcome = "unknown"
-        except (Retryable, DeadlineExceeded, Compacted):
+        except Retryable, DeadlineExceeded, Compacted:
             pass  # nothing was written
         attempts[-1].ended = next(lists.clock)
         lists.history += attempts

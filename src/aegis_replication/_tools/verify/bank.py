@@ -94,9 +94,9 @@ class BankClient:
                 await self._transfer()
         except Conflict:
             outcome = "aborted"
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             outcome = "unknown"
-        except (Retryable, DeadlineExceeded):  # nobody led, or answered: nothing was written
+        except Retryable, DeadlineExceeded:  # nobody led, or answered: nothing was written
             outcome = "aborted"
         self._bank.ended[outcome] += 1
 

@@ -161,7 +161,7 @@ class MembershipChanges:
                 async with connect(self._cluster.url, cluster=CLUSTER_NAME, timeout=_ASK_SECONDS) as operator:
                     await change(operator)
                 return
-            except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded, also):
+            except Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded, also:
                 await asyncio.sleep(_RETRY_PAUSE_SECONDS)
 
 

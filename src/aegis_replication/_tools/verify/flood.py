@@ -47,7 +47,7 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
                     outcomes["written"] += 1
                 except Overloaded:
                     outcomes["refused"] += 1
-                except (Retryable, OutcomeUnknown, DeadlineExceeded):
+                except Retryable, OutcomeUnknown, DeadlineExceeded:
                     outcomes["unanswered"] += 1
 
         async with asyncio.TaskGroup() as group:

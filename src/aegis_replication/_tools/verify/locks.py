@@ -196,7 +196,7 @@ async def contend_for_locks(database: Client, random: Random, names: str) -> Non
         except LeaseLost:
             assert held is not None, "a waiter that loses its lease must queue again"
             emit_event(Lost(*_event_fields(held)))
-        except (Retryable, DeadlineExceeded, SessionExpired):
+        except Retryable, DeadlineExceeded, SessionExpired:
             await asyncio.sleep(_RETRY_SECONDS)
         if held is not None and (held.lost.is_set() or random.random() < 0.2):
             await _increment_fenced(database, held)
@@ -228,7 +228,7 @@ async def _increment_fenced(database: Client, held: Held) -> None:
             done = await database.batch().fence(held).increment(COUNTER_PREFIX + sent.slot).commit()
         except LeaseLost:
             emit_event(replace(sent, outcome="refused"))
-        except (Retryable, DeadlineExceeded):
+        except Retryable, DeadlineExceeded:
             emit_event(replace(sent, outcome="failed"))
         else:
             emit_event(replace(sent, outcome="committed", count=done.results[0]))

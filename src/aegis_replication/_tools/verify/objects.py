@@ -66,7 +66,7 @@ class ObjectClient:
                 await asyncio.sleep(_PAUSE_SECONDS)
         except OutcomeUnknown:
             self._objects.ended["unknown"] += 1
-        except (Retryable, DeadlineExceeded, NotEverywhere):
+        except Retryable, DeadlineExceeded, NotEverywhere:
             self._objects.ended["refused"] += 1
 
     def _draw_consistency_level(self) -> ObjectLevel:

@@ -137,7 +137,7 @@ class QueueWorkload(Workload[JobEvent]):
                         await tx.rollback()
                         return
             self._puts[job] = "accepted"
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             self._puts[job] = "unknown"
 
 
@@ -161,7 +161,7 @@ async def consume_jobs(database: Client, random: Random, name: str) -> None:
                 else:
                     await database.transact(acknowledge)
                     emit_event(JobEvent("committed", job.value, job.attempt))
-            except (ClaimLost, Retryable, DeadlineExceeded):
+            except ClaimLost, Retryable, DeadlineExceeded:
                 emit_event(JobEvent("refused", job.value, job.attempt))
 
 

@@ -85,7 +85,7 @@ class RegisterClient:
             result = await asking
             outcome = "ok"
             self.short_calls += running_loop() is None
-        except (OutcomeUnknown, SessionExpired, DeadlineExceeded):
+        except OutcomeUnknown, SessionExpired, DeadlineExceeded:
             outcome = "unknown"
         except Retryable:  # nobody could be reached, or took it: it had no effect
             outcome = "failed"

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication._client.client import Client
-from aegis_replication._core.coordination.client.feed import Change
+from aegis_replication._core.coordination.feed import Change
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.verify.history import Outcome
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
@@ -216,9 +216,9 @@ class WatchWorkload(Workload[WatchEvent]):
             batch = batch.delete(write.key) if write.value is None else batch.put(write.key, write.value, ttl=ttl)
         try:
             done = await batch.commit()
-        except (OutcomeUnknown, SessionExpired):
+        except OutcomeUnknown, SessionExpired:
             pass
-        except (Retryable, DeadlineExceeded):
+        except Retryable, DeadlineExceeded:
             for write in writes:
                 write.outcome = "failed"
         else:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -22,15 +22,13 @@ from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.verify.changes import CLUSTER_NAME
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS
 
-Event = TypeVar("Event")
-
 PAUSE_SECONDS: Final = (0.3, 4.0)  # the range includes pauses that outlast a holder's lease
 START_SECONDS: Final = 60.0
 _MEAN_FAULT_GAP_SECONDS: Final = 1.5  # mean, between two faults
 _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
-class Worker(Generic[Event]):
+class Worker[Event]:
     """One worker process, and the events of all its lives. It runs `python -m MODULE *arguments(events)`."""
 
     def __init__(self, module: str, arguments: Callable[[list[Event]], Sequence[str]], kind: Any, log: Path) -> None:
@@ -75,7 +73,7 @@ class Worker(Generic[Event]):
             self._process.stdin.close()
 
 
-class WorkerPool(Generic[Event]):
+class WorkerPool[Event]:
     """The workers of a run. `done` counts the pauses and kills that they have suffered."""
 
     def __init__(self, workers: Sequence[Worker[Event]], random: Random) -> None:
@@ -167,7 +165,7 @@ class WorkloadSetup(NamedTuple):
     ended: asyncio.Event  # ends the load and the faults of the workers, which keep running
 
 
-class Workload(ABC, Generic[Event]):
+class Workload[Event](ABC):
     """Worker processes and their faults. Call `start`, `run` and `check`."""
 
     crew: WorkerPool[Event]

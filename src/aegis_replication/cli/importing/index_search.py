@@ -28,7 +28,7 @@ class Index(NamedTuple):
     name: str
 
     @classmethod
-    def of(cls, key: bytes) -> "Index | None":
+    def of(cls, key: bytes) -> Index | None:
         """Return the index to which `key` belongs."""
         if not (found := _KEY.match(key)):
             return None
@@ -43,6 +43,11 @@ class Index(NamedTuple):
     def state_keys(self) -> list[bytes]:
         """The build's position and the ready keys. The first two show whether a build has begun."""
         return [self.base + b"build", *self.ready_keys]
+
+    @property
+    def copied_prefixes(self) -> tuple[bytes, bytes]:
+        """The beginnings of the keys that a copy keeps: the entries, and the defaults with which they were made."""
+        return self.base + b"e", self.base + b"defaults"
 
     def owner_of(self, entry_value: bytes) -> bytes:
         """Return the key of the record to which an entry refers."""
@@ -91,6 +96,8 @@ class IndexSearch:
 
     def of(self, key: bytes) -> list[Index]:
         """Return the indexes that cover `key`."""
+        if not self._prefix_lengths:
+            return []
         lengths = [length for length in self._prefix_lengths if length <= len(key)]
         return [index for length in lengths for index in self._indexes.get(key[:length], ())]
 

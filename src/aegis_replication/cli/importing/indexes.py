@@ -17,16 +17,17 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.builds import REGISTERED
 from aegis_replication._client.collections.indexes.layout import EXPIRING
 from aegis_replication._client.collections.indexes.lifetimes import lifetime_of_entries
+from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.index_search import Index, IndexSearch
 from aegis_replication.cli.importing.keys import ttl_of
-from aegis_replication.cli.importing.records import is_same_record, matching
+from aegis_replication.cli.importing.records import is_same_record, is_scalar, matching
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import Conflict
 from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put
 from aegis_replication.state_machine.coordination import WholeItem
-from aegis_replication.state_machine.index_commands import ROOT, TOKEN_BYTES, Indexed, state_of
+from aegis_replication.state_machine.index_commands import MARKED, ROOT, TOKEN_BYTES, Indexed, state_of
 
 _REMOVALS_MAX: Final = 64  # concurrent ones
 
@@ -51,7 +52,7 @@ class IndexImport:
         self._database, self._prefix, self._is_dry, self._tell = database, prefix, is_dry, tell
         self.search = IndexSearch(database)
         self.has_marked = False  # whether a registered index has marked an imported key
-        self.without_entry: set[bytes] = set()  # imported keys without a current entry in a built, unregistered index
+        self.without_entry: set[bytes] = set()  # unchanged keys without a current entry in a built, unregistered index
         self._is_registered: dict[Index, bool] = {}  # as last read
         self._unread_backup, self._loading = backup, asyncio.Lock()
         self._saved: dict[Index, _Entries] = {}  # the indexes that were complete in the backup
@@ -60,7 +61,7 @@ class IndexImport:
         self._overwritten = defaultdict[Index, set[bytes]](set)
         self._contested: list[tuple[Line, int]] = []  # records that were written without entries, with their versions
         self._unbuilding, self._unbuilt = asyncio.Lock(), set[Index]()
-        self._copied: set[Index] = set()  # those whose ready keys came from the input
+        self._copied: set[Index] = set()  # those that came with the input, and that the import has registered
 
     async def covers(self, key: bytes) -> bool:
         """Return whether an index covers `key`. Only then may the other methods be called for it."""
@@ -149,8 +150,8 @@ class IndexImport:
             return []
         if (found := matching(index, key, line.value, entries)) and is_registered:
             plan.maintained.append(index)
-        elif found == [] and not is_registered:
-            self.without_entry.add(key)
+        elif found == [] and not is_registered and not is_scalar(line.value):
+            plan.unknown.append(index)
         return entries
 
     def _note_overwritten(self, index: Index, line: Line, current: WholeItem | None, entries: list[bytes]) -> None:
@@ -198,11 +199,32 @@ class IndexImport:
             staying += blocked
         return result
 
-    async def mark_ready(self, index: Index, status: bytes, unregistered: Condition) -> None:
-        """Make a copied and checked `index` built. The state in its exported `status` isn't true of this cluster."""
-        puts = [Put(key, status[:TOKEN_BYTES]) for key in index.ready_keys]
-        if await self._send(Batch((*puts,), (unregistered,))) is not None:
-            self._copied.add(index)
+    async def register_copy(self, index: Index) -> MarkSet | None:
+        """Begin a build of a copied `index`, so that it notices every later write, and return its marks.
+
+        Return None in a dry run, or if an application has begun a build beside the import.
+        """
+        registry = self._registry_of(index)
+        while not self._is_dry and (unregistered := await self.read_status(index)):
+            if await registry.register([Put(index.state_keys[0], REGISTERED)], [unregistered]):
+                self._copied.add(index)
+                # A shard may apply its part late, and a read of the marks doesn't wait for that.
+                while await self.read_status(index) is None:
+                    if marks := await registry.read():
+                        return marks
+        return None
+
+    async def mark_ready(self, index: Index, status: bytes, marks: MarkSet, *, is_checked: bool) -> None:
+        """End the build of a copied `index`. Its records keep their `marks` unless all their entries are checked."""
+        registry, build_key = self._registry_of(index), index.state_keys[0]
+        is_cleared = is_checked and await registry.clear(marks, (), marks.span, ())
+        puts = [Put(key, status[:TOKEN_BYTES] + MARKED) for key in index.ready_keys]  # the exported seal isn't true
+        is_ready = await registry.write([Delete(build_key), *puts], [Condition(build_key, REGISTERED)])
+        self.has_marked |= not (is_cleared and is_ready)
+
+    def _registry_of(self, index: Index) -> Registry:
+        """Return the shards' registration of `index`."""
+        return Registry(self._database._dispatcher, index.prefix, index.name.encode())
 
     async def unbuild_new(self, lowest: bytes, highest: bytes) -> None:
         """Make each new, unregistered index unbuilt, if it may cover a key in this written range.

@@ -31,7 +31,7 @@ class CurrentKeys:
         self._rechecking, self._is_rechecked = asyncio.Lock(), False
 
     @classmethod
-    async def of(cls, database: Client) -> "CurrentKeys":
+    async def of(cls, database: Client) -> CurrentKeys:
         """Return the reader for the cluster of `database`."""
         topology = await database._dispatcher.topology("import")
         return cls(database, topology, await is_tracking(topology))

@@ -6,7 +6,7 @@ from typing import Final
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.calls import ROOT
-from aegis_replication._core.coordination.client.recipes import SLOTS_MAX
+from aegis_replication._core.coordination.recipes import SLOTS_MAX
 from aegis_replication.cli.importing.keys import CurrentKeys
 from aegis_replication.cli.reading import Line
 

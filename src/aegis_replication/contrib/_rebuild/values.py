@@ -38,7 +38,7 @@ def survival_test(kind: TypeEngine[Any], dialect: Dialect) -> Callable[[Any, Any
                 return False
             is_rounded = isinstance(value, Decimal) and not math.isclose(value, after, rel_tol=1e-14)
             return isinstance(value, expected) and not is_rounded and _is_same(before, after)
-        except (MemoryError, OSError):
+        except MemoryError, OSError:
             raise
         except Exception:  # a program's own type may raise anything
             return False

@@ -30,7 +30,7 @@ def check_django_version(**_: object) -> list[checks.CheckMessage]:
     if django.VERSION >= (6,) or "aegis_replication.contrib.django.tasks.Backend" not in tasks:
         return []
     why = f"the backend in TASKS needs Django 6, but this is Django {django.get_version()}"
-    return [checks.Warning(why, hint="Install Django 6, which needs Python 3.12 or later.", id="aegis.W004")]
+    return [checks.Warning(why, hint="Install Django 6.", id="aegis.W004")]
 
 
 def _check_directory(name: str, path: Path) -> list[checks.CheckMessage]:

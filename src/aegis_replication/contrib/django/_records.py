@@ -104,7 +104,7 @@ class Call(_Json):
         }
         try:
             task = import_task(self.path)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
 
             def missing(*args: object, **kwargs: object) -> NoReturn:
                 import_task(self.path)

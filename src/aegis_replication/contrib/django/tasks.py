@@ -3,11 +3,13 @@
 TASKS = {"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend"}}
 """
 
+import math
 import time
 import uuid
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import msgspec
 from django.apps import apps
@@ -24,16 +26,15 @@ from aegis_replication import sync
 from aegis_replication.contrib._keys import TTL_SECONDS_MAX, digest
 from aegis_replication.contrib.django._records import Call, Progress, import_task, now
 from aegis_replication.contrib.django._settings import client, location, trial_client
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import AegisError, InvalidArgument
 
 __all__ = ["Backend", "WorkerLost"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _APP: Final = "aegis_replication.contrib.django"
 # The worker counts the runs and records a task's failure. A dead letter would leave the result unfinished.
 _DELIVERIES_MAX: Final = 1_000_000
+_SEARCHED_KEYS: Final = 100  # in one search for cancelled tasks
 
 
 class WorkerLost(TaskException):
@@ -70,7 +71,7 @@ class Backend(BaseTaskBackend):
     supports_get_result = True
     supports_priority = False
 
-    def enqueue(self, task: "Task[P, R]", args: Any, kwargs: Any) -> "TaskResult[P, R]":
+    def enqueue[**P, R](self, task: "Task[P, R]", args: Any, kwargs: Any) -> "TaskResult[P, R]":
         """Store the task durably, and return its result. That isn't part of a transaction of Django's ORM."""
         self.validate_task(task)
         try:
@@ -102,12 +103,14 @@ class Backend(BaseTaskBackend):
     def get_result(self, result_id: str) -> "TaskResult[..., Any]":
         """Return the current result of a task. Raises TaskResultDoesNotExist if it is unknown or has expired.
 
-        A task whose job was removed from its queue has failed with a TaskException.
+        A task whose job was removed from its queue has failed with a TaskException. Its result expires too.
         """
         call, progress = self._load(result_id)
         if progress.finished_at is None and not self._has_job(call):
             call, progress = self._load(result_id)  # it may have finished just now
             if progress.finished_at is None:
+                with suppress(AegisError):  # a worker does it later
+                    self._expire(call.id)
                 failed = progress.failed(TaskException("the task's job was cancelled"))
                 progress = replace(failed, finished_at=progress.last_attempted_at or call.enqueued_at)
         return call.result(progress)
@@ -143,15 +146,53 @@ class Backend(BaseTaskBackend):
         db, root = client() if db is None else db, f"{location().prefix}queues"
         return db.queue(f"django.{alias}.{name}", str, root=root, visibility=visibility, attempts=_DELIVERIES_MAX)
 
+    @property
+    def _prefix(self) -> str:
+        """The common beginning of all keys of this backend's tasks."""
+        return f"{location().prefix}tasks/{self.alias}/{{"
+
     def _keys(self, result_id: str) -> tuple[str, str]:
         """Return the keys of a task's call and of its progress. The braces keep them in one shard."""
-        prefix = f"{location().prefix}tasks/{self.alias}/{{{digest(result_id)}}}/"
+        prefix = f"{self._prefix}{digest(result_id)}}}/"
         return prefix + "call", prefix + "progress"
 
     def _has_job(self, call: Call) -> bool:
         """Return whether a task is in its queue. The jobs of release 0.3.0 have other ids, so they need a scan."""
         queue = self._queue(call.queue_name)
         return queue.find(call.id) is not None or any(job.value == call.id for job in queue.jobs())
+
+    def _expire_cancelled(self) -> None:
+        """Let the cancelled tasks of one page expire. Keys are hashes, so each search begins at a random one."""
+        if self._options.result_ttl is None:
+            return
+        db, start = client(), self._keys(str(uuid.uuid4()))[0]
+        items = db.list(prefix=self._prefix, start=start, limit=_SEARCHED_KEYS).items
+        if len(items) < _SEARCHED_KEYS:
+            items += db.list(prefix=self._prefix, end=start, limit=_SEARCHED_KEYS - len(items)).items
+        found = {each.key.decode(): each for each in items}
+        queued: dict[str, set[object]] = {}  # by queue; a scan also finds jobs that have other ids than their tasks
+        for call in [Call.decode(each) for key, each in found.items() if key.endswith("}/call")]:
+            (call_key, progress_key), queue = self._keys(call.id), self._queue(call.queue_name)
+            is_done = Progress.decode(found.get(progress_key)).finished_at is not None
+            if is_done or queue.find(call.id) is not None or db.ttl(call_key) != math.inf:
+                continue
+            if call.queue_name not in queued:
+                queued[call.queue_name] = {job.value for job in queue.jobs()}
+            if call.id not in queued[call.queue_name]:
+                self._expire(call.id)
+
+    def _expire(self, result_id: str) -> None:
+        """Give the records of an unfinished task without a job the ttl of a result, unless they have one."""
+        keys, ttl = self._keys(result_id), self._options.result_ttl
+
+        def store(tx: sync.Transaction) -> None:
+            call, progress = tx.get_many(keys)
+            if call is not None and Progress.decode(progress).finished_at is None:
+                tx.put(keys[0], call.value, ttl=ttl)
+                tx.put(keys[1], Progress.decode(progress).encode(), ttl=ttl)
+
+        if ttl is not None and client().ttl(keys[0]) == math.inf:
+            client().transact(store)
 
     def _load(self, result_id: str) -> tuple[Call, Progress]:
         """Return a task's decoded call and progress. Raises TaskResultDoesNotExist."""

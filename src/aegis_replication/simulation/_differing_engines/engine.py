@@ -9,8 +9,8 @@ import msgspec
 
 from aegis_replication._base.divergence import Diverged
 from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._core.engines.recordings import OUTDATED
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.recordings import OUTDATED
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, EntryId

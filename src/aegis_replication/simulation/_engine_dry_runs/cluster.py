@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
-from aegis_replication._core.services.storage_engines.dry_runner import DryRunner
-from aegis_replication._core.sharding.engine_shard import EngineShard
+from aegis_replication._core.engines.dry_runner import DryRunner
+from aegis_replication._core.engines.shards.machine import EngineShard
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation._engine_splits.checker import SplitChecker
 from aegis_replication.simulation._engine_splits.cluster import EngineFiles, SplitCluster

@@ -1,8 +1,8 @@
 """Checks the engines of shards that split, by their files."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.config.per_replica import ReplicaInfo
@@ -15,6 +15,9 @@ from aegis_replication.simulation.checkers.transactions import ShardModel
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.own_machines import OwnShardChecker
 from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.message import Span
+
+_MAJORITY: Final = 2
 
 
 class NoModel(ShardModel):
@@ -33,8 +36,11 @@ class NoModel(ShardModel):
 class SplitChecker(OwnShardChecker):
     """The checkers of a sharded run, and those of each engine's data. It also connects the engines with the faults."""
 
+    splits_online = False  # whether the engines copy early, and serve calls during the pruning
+
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self._copiers: defaultdict[tuple[GroupId | None, Span], set[NodeId]] = defaultdict(set)  # of early copies
         self.on_engine_step: Callable[[Host, EngineStep], None] = lambda host, step: None
         self.unable_to_copy: set[NodeId] = set()
         self.with_newer_prune: set[NodeId] = set()  # an engine takes its version when it is created
@@ -52,6 +58,22 @@ class SplitChecker(OwnShardChecker):
         if stored != (known := self._states.setdefault((replica.shard, index), stored)):
             detail = f"shard {replica.shard}: {replica.node} stores {stored} for entry {index}, and another {known}"
             self._broken.append(InvariantBroken("machines agree", detail))
+
+    def on_copied_early(self, replica: ReplicaInfo) -> None:
+        """Note that an early copy is complete."""
+        self._copiers[replica.shard, replica.tokens].add(replica.node)
+
+    def on_frozen(self, replica: ReplicaInfo) -> None:
+        """Check that a majority has completed an early copy before a shard stops taking commands."""
+        if len(nodes := self._copiers[replica.shard, replica.tokens]) < _MAJORITY:
+            detail = f"shard {replica.shard} is frozen, and only {sorted(nodes)} have copied it"
+            self._broken.append(InvariantBroken("the copy precedes the split", detail))
+
+    def on_early_copy_finished(self, replica: ReplicaInfo, copied: State, frozen: State) -> None:
+        """Check the first state of a new shard."""
+        if copied != frozen:
+            detail = f"shard {replica.shard}: {replica.node} has copied {copied}, and stores {frozen}"
+            self._broken.append(InvariantBroken("an early copy equals the frozen shard", detail))
 
     def on_periodic(self, replica: ReplicaInfo, state: State) -> None:
         """Check the rows that a periodic command sees."""

@@ -21,7 +21,7 @@ _FAULTS_PER_SPLIT: Final = 2
 FAULT_COUNTERS: Final = (
     *(f"{kind}_while_{step}" for kind in ("crash", "crash_all") for step in _STEPS),
     *_KINDS,
-    *("copy_failed", "machine_set_back", "replica_freed", "prune_changed"),
+    *("copy_failed", "copied_early", "early_copy_failed", "machine_set_back", "replica_freed", "prune_changed"),
 )
 
 
@@ -106,7 +106,9 @@ class SplitFaults(Injector):
 
     def inject_slow_tasks(self, _: NodeId) -> None:
         """Hold the tasks of one purpose on some nodes."""
-        purpose = self._random.choice((Purpose.QUERY, Purpose.COMMAND, Purpose.CHECKPOINT, Purpose.LOAD))
+        purpose = self._random.choice(
+            (Purpose.QUERY, Purpose.COMMAND, Purpose.CHECKPOINT, Purpose.EARLY_COPY, Purpose.LOAD)
+        )
         for host in running(self._cluster.hosts):
             if self._random.random() < 0.5:
                 hold = ExitStack()

@@ -31,7 +31,10 @@ _CALLS_BY_CLIENT: Final = (
 
 
 class EngineSplitRun(Run):
-    """Four nodes split their shards. Eight consecutive seeds have each kind of engine, by hash and by range."""
+    """Four nodes split their shards. Eight consecutive seeds have each kind of engine, by hash and by range.
+
+    In every other group of eight, the engines split online.
+    """
 
     counted = (
         *faults.FAULT_COUNTERS,
@@ -53,6 +56,7 @@ class EngineSplitRun(Run):
             4,
             sharding,
             EngineKind.of_seed(seed),
+            is_online=bool(seed & 8),
             seed=seed,
             config=CONFIG.replace(snapshot_threshold=random.choice((12, 200)), trailing_entries=random.choice((0, 20))),
             weather=Weather(delay_mean_ms=random.choice((0.5, 3.0)), drop=random.choice((0.0, 0.0, 0.01))),

@@ -62,7 +62,7 @@ class AgreementChecker:
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
 
-    def rewound_to(self, index: LogIndex) -> "AgreementChecker":
+    def rewound_to(self, index: LogIndex) -> AgreementChecker:
         """Return a checker for a group of new nodes that starts after committed entry `index`."""
         checker = AgreementChecker(self.group, self.durability)
         checker.elections = self.elections

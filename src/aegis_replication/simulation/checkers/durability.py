@@ -67,7 +67,7 @@ class DurableModel:
             for part in _records_in_write(write):
                 self.take(part)
 
-    def take(self, part: "SnapshotMeta | HardState | Entry | tuple[SnapshotMeta, bool]") -> None:
+    def take(self, part: SnapshotMeta | HardState | Entry | tuple[SnapshotMeta, bool]) -> None:
         """Add one record to the durable state."""
         if isinstance(part, HardState):
             self.hard_state = part
@@ -84,7 +84,7 @@ class DurableModel:
                 self.base_index, self.terms, self.damaged = meta.index, [], set()
             # Otherwise the log is kept as it is: a trailing tail may still be asked for.
 
-    def copy(self) -> "DurableModel":
+    def copy(self) -> DurableModel:
         """Return a copy without the writes in flight."""
         twin = DurableModel()
         twin.hard_state, twin.base_index, twin.terms = self.hard_state, self.base_index, list(self.terms)

@@ -4,10 +4,10 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message
+from aegis_replication._core.engines.dry_runs import DryRuns
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS
 from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
-from aegis_replication._core.services.storage_engines.dry_runs import DryRuns
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
 from aegis_replication.state_machine.coordination import Renew, Tick, Track

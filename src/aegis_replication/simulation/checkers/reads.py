@@ -15,7 +15,7 @@ def check_leases(host: Host, change: RoleChanged, hosts: Mapping[NodeId, Host]) 
     if change.role != "leader":
         return
     for other in hosts.values():
-        if other is host or other.state not in ("up", "paused") or change.group not in other.engine.replicas:
+        if other is host or other.state not in ("up", "paused") or change.group not in other.groups.replicas:
             continue
         raft = other.replica(change.group).raft
         left_ms = raft.lease_until_ms - other.own_clock.now_ms

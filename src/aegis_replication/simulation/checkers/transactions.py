@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any, ClassVar, Self, TypeAlias
 
+from aegis_replication._core.keys.shards.merge_machine import Decline, Freeze, Stage, TakeOver, from_blocks
 from aegis_replication._core.protocol.wire import OUTDATED, REFUSED
-from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver, from_blocks
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import (
     Commit,
@@ -50,7 +50,7 @@ _Body: TypeAlias = commands.Command | commands.Lift | Prepare | Commit | Resolut
 class TransactionLedger:
     """The outcomes of all transactions of one cluster. Its methods raise InvariantBroken."""
 
-    def __init__(self, model: "type[ShardModel] | None" = None) -> None:
+    def __init__(self, model: type[ShardModel] | None = None) -> None:
         self.model = model or ShardModel
         self.shards: list[ShardModel] = []  # without those that were taken over
         self.changes: defaultdict[bytes, list[Any]] = defaultdict(list)  # by key, with the revisions of its shard

@@ -11,7 +11,7 @@ from aegis_replication.errors import InvariantBroken
 
 
 class TransferChecker:
-    """Compares the transfers of the engine of `host` with its log, and with the sources that `work` holds."""
+    """Compares the transfers of the groups of `host` with its log, and with the sources that `work` holds."""
 
     def __init__(self, host: Any, work: TransferWork) -> None:
         self._host, self._work = host, work
@@ -30,7 +30,7 @@ class TransferChecker:
 
     def between_turns(self) -> None:
         """Check the transfers once the effects of a turn were carried out."""
-        replicas, before = self._host.engine.replicas, self._running
+        replicas, before = self._host.groups.replicas, self._running
         is_idle = not (before or self._failed or self._work.frozen or self._work.files)
         if is_idle and not [each for each in replicas.values() if each.sending.transfers]:
             return  # as after nearly every turn
@@ -46,7 +46,7 @@ class TransferChecker:
         self._lent |= {key: seen[1] for key, seen in self._running.items() if not replicas[key[0]].raft.is_leader}
         self._failed &= self._running.keys()
         for group, target in {*self._work.frozen, *self._work.files} - self._running.keys():
-            if not self._host.engine.has_more:
+            if not self._host.groups.has_more:
                 raise InvariantBroken("an ended transfer holds nothing", f"{self._host.node}, {group}, for {target}")
 
     def _check_log(self, replica: Any, target: NodeId, term: Term, transfer: Any, last: LogIndex, held: int) -> None:

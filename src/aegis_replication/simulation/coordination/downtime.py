@@ -25,7 +25,7 @@ class DowntimeWitness(CoordinatingClient):
     def _next_script(self) -> Script:
         """Run the experiment once. Raises InvariantBroken unless exactly the short lease has ended."""
         cluster, random = self._cluster, self._random
-        (host,) = [each for each in cluster.hosts.values() if each.engine.downtime.is_sole and each.is_up]
+        (host,) = [each for each in cluster.hosts.values() if each.groups.downtime.is_sole and each.is_up]
         for key, grant in _LEASES.items():
             yield from self._insist(grant)
             yield from self._insist(commands.Store(key, b"", grant.id))

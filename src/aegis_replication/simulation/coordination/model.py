@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from math import inf
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
+from aegis_replication._core.keys.shards.merge_machine import TakeOver
 from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
-from aegis_replication._core.sharding.merge_machine import TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._keys.coordination.merging import ROWS_MULTIPLE
@@ -183,7 +183,7 @@ class CoordinationModel(RangeModel):
             new = {name.decode(): json.loads(text) for name, text in body.assigned}
             new |= {name.decode(): record[name.decode()] + by for name, by in body.added}
             value = json.dumps(record | new, separators=(",", ":")).encode()
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return [False, held[1]], False
         if not new.keys() <= record.keys() or len(value) > body.bytes_max:
             return [False, held[1]], False

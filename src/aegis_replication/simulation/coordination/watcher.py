@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.client.cursors import (
+from aegis_replication._core.coordination.cursors import (
     ALL_TOKENS,
     Position,
     Span,
@@ -16,7 +16,7 @@ from aegis_replication._core.coordination.client.cursors import (
     position_in,
     translated,
 )
-from aegis_replication._core.coordination.client.feed import Change, Feed
+from aegis_replication._core.coordination.feed import Change, Feed
 from aegis_replication.errors import Compacted, InvariantBroken
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient

@@ -291,7 +291,7 @@ class Nemesis(Injector):
     def inject_stranger(self) -> None:
         """Send a node plausible Raft messages from a non-member."""
         if host := self._choose_victim():
-            for group in host.engine.replicas:
+            for group in host.groups.replicas:
                 self._send_as_stranger(host, group, self._random.randint(0, 2), 12)
 
     def _send_as_stranger(self, host: Host, group: GroupId, which: int, left: int) -> None:

@@ -60,7 +60,7 @@ def rate_limited_transfer_ms(cluster: Cluster) -> float:
         1000.0 * transfer.total_bytes / rate
         for host in cluster.hosts.values()
         if host.is_up
-        for replica in host.engine.replicas.values()
+        for replica in host.groups.replicas.values()
         if (rate := replica.raft.config.snapshot_bytes_per_second)
         for transfer in replica.sending.transfers.values()
     )
@@ -102,7 +102,7 @@ class TransferFaults(Injector):
     def _request_snapshots(self) -> None:
         """Ask the replicas that send a snapshot to discard their logs, as `aegis snapshot take` does, now and then."""
         for host in running(self._cluster.hosts):
-            for replica in host.engine.replicas.values():
+            for replica in host.groups.replicas.values():
                 if replica.sending.transfers:
                     newest = replica.snapshots.newest
                     is_covered = newest is not None and self._snapshot_random.random() < 0.5
@@ -131,7 +131,7 @@ class TransferFaults(Injector):
     def _inject_after_bytes_sent(self, node: NodeId, polls_left: int, bytes_sent: int) -> None:
         """Wait until `bytes_sent` bytes of a snapshot have been sent to `node`, then inject a fault."""
         for host in self._cluster.hosts.values():
-            replicas = host.engine.replicas.values() if host.is_up else ()
+            replicas = host.groups.replicas.values() if host.is_up else ()
             if any(each.sending.sent_bytes(node) >= bytes_sent for each in replicas):
                 self._cluster.faults["follower_left_behind"] += 1
                 self._inject(host, self._cluster.hosts[node])

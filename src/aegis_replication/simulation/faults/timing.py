@@ -161,7 +161,7 @@ class ClockFaults(Injector):
             self._cut_after_timeout_now(host, 200)
 
     def _cut_after_timeout_now(self, host: Host, remaining_ms: int) -> None:
-        roles = [replica.raft.current_role for replica in host.engine.replicas.values()] if host.is_up else []
+        roles = [replica.raft.current_role for replica in host.groups.replicas.values()] if host.is_up else []
         if any(
             isinstance(role, Leader) and role.leadership_transfer is not None and role.leadership_transfer.is_sent
             for role in roles

@@ -132,7 +132,7 @@ class ForeignData(Injector):
     def begin(self) -> None:
         """Schedule the fault for after the bootstrap, which would otherwise wait for the new node."""
         cluster = self._cluster
-        has_begun = all(host.engine.origin for host in cluster.hosts.values())
+        has_begun = all(host.groups.origin for host in cluster.hosts.values())
         cluster.clock.after(self._random.uniform(10.0, 200.0), self._add_foreign_node if has_begun else self.begin)
 
     def _add_foreign_node(self) -> None:
@@ -147,7 +147,7 @@ class ForeignData(Injector):
             config=config,
             segment_bytes=cluster.segment_bytes,
         )
-        other.wait_until(lambda: all(each.engine.origin for each in other.hosts.values()), "cluster that knows itself")
+        other.wait_until(lambda: all(each.groups.origin for each in other.hosts.values()), "cluster that knows itself")
         # Until its cluster id is durable, a directory can't be recognized as foreign.
         other.wait_until(lambda: other.hosts[host.node].replica(GROUP).raft._state.is_term_durable, "stored cluster id")
         other.crash(host.node, losing="unsynced")
@@ -190,7 +190,7 @@ class StateCorruption(Injector):
 
     def _add_learner(self) -> None:
         cluster = self._cluster
-        if all(host.engine.origin for host in cluster.hosts.values()):
+        if all(host.groups.origin for host in cluster.hosts.values()):
             host = cluster.add_node()
             self._request(AddLearner(host.node, host.peer_info.peer_address), must=True)
         else:  # the bootstrap would wait for the new node

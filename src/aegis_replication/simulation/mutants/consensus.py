@@ -86,7 +86,7 @@ bugs.add(
 bugs.add(
     "election_outruns_disk",
     "the election timeout ignores how long a vote takes to flush",
-    instead(replica_state, "_ELECTION_STRETCH_MAX", 1.0),
+    instead(replica_state, "ELECTION_STRETCH_MAX", 1.0),
     instead(voting, "awaits_election", lambda state: False),
     instead(PreCandidate, "_count_late_vote", lambda role, voter: None),
 )

@@ -10,12 +10,14 @@ from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.role import Role
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.machine_tasks import MachineTasks
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import shard_machine
 from aegis_replication._server import conversion
+from aegis_replication.log import EntryId
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
-from aegis_replication.state_machine.sessions import head_without_sessions
+from aegis_replication.state_machine.sessions import checkpoint_head, head_without_sessions
 
 bugs = MutantGroup(scenario="enable-shards")
 
@@ -46,7 +48,7 @@ def last_entry_discarded(first_snapshots: Any, home: Replica, peer: Any) -> Any:
 @bugs.around(conversion.Conversion, "start")
 def converted_before_commit(start: Any, own: conversion.Conversion) -> None:
     """A node converts as soon as its log holds the entry that enables shards."""
-    raft = own._engine.home.raft
+    raft = own._groups.home.raft
     raft.commit_if_held(raft.configuration.sharded_at or raft.log.base)
     start(own)
 
@@ -74,6 +76,21 @@ def read_after_last_entry(on_request: Any, replica: Replica, event: Any, effects
         replica.reads.add(event.kind, event.body, (event.connection, event.number), effects)
     else:
         on_request(replica, event, effects)
+
+
+@bugs.instead(MachineTasks, "seal", scenario="enable-engine-shards")
+def engine_converted_unflushed(tasks: MachineTasks, last_entry: Any) -> Any:
+    """The first shard takes over an engine's files without their being flushed at the entry that enables shards."""
+    return tasks.freeze() if tasks._threaded.measure_files is None else iter([checkpoint_head(KEYS_AND_VALUES)])
+
+
+@bugs.around(conversion, "first_snapshots", scenario="enable-engine-shards")
+def engine_converted_at_a_no_op(first_snapshots: Any, home: Any, peer: Any) -> Any:
+    """An engine's files keep the position of a later no-op, which the first shard's log lacks."""
+    if len(requests := first_snapshots(home, peer)) > 1:
+        home.commands.tasks._last_entry = None
+        home.commands.tasks.sync(EntryId(home.raft.log.term_at(home.applied), home.applied))
+    return requests
 
 
 def _changed(meta: Any, **changes: Any) -> Any:

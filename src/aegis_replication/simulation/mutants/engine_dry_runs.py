@@ -2,12 +2,12 @@
 
 from typing import Any
 
+from aegis_replication._core.engines.dry_runner import DryRunner
+from aegis_replication._core.engines.dry_runs import DryRuns
+from aegis_replication._core.engines.shards.splitter import EngineSplitter
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import MachineTaskDone
-from aegis_replication._core.services.storage_engines.dry_runner import DryRunner
-from aegis_replication._core.services.storage_engines.dry_runs import DryRuns
-from aegis_replication._core.sharding.engine_splitter import EngineSplitter
 from aegis_replication.simulation.mutants.mutant import MutantGroup
 from aegis_replication.state_machine.sessions import SessionForecast
 

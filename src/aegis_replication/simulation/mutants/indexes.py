@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aegis_replication._core.sharding import resolver
+from aegis_replication._core.assembly import resolver
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._keys import machine as key_value

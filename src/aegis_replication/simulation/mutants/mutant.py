@@ -4,9 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from inspect import Parameter, signature
-from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
+from typing import Any, NamedTuple, TypedDict, Unpack
 
 
 class Patch(NamedTuple):
@@ -78,22 +76,22 @@ class MutantGroup:
         """Declare a mutant that needs no function of its own."""
         self.mutants.append(Mutant(name, leaves_out, patches, **self._defaults | overrides))
 
-    def instead(
+    def instead[Function: Callable[..., Any]](
         self, owner: Any, name: Any, *, also: Patch | None = None, **overrides: Unpack[RunDefaults]
-    ) -> Callable[[_Function], _Function]:
+    ) -> Callable[[Function], Function]:
         """Declare a mutant whose function replaces `name` in `owner`."""
         return self._decorator(partial(instead, owner, name), also, overrides)
 
-    def around(
+    def around[Function: Callable[..., Any]](
         self, owner: Any, name: Any, *, also: Patch | None = None, **overrides: Unpack[RunDefaults]
-    ) -> Callable[[_Function], _Function]:
+    ) -> Callable[[Function], Function]:
         """Declare a mutant whose function wraps `name` in `owner`, and receives the original as its first argument."""
         return self._decorator(partial(around, owner, name), also, overrides)
 
-    def _decorator(
+    def _decorator[Function: Callable[..., Any]](
         self, make_patch: Callable[[Any], Patch], also: Patch | None, overrides: RunDefaults
-    ) -> Callable[[_Function], _Function]:
-        def declare(function: _Function) -> _Function:
+    ) -> Callable[[Function], Function]:
+        def declare(function: Function) -> Function:
             sentence = function.__doc__ or ""  # python -OO removes docstrings
             clause = sentence[:1].lower() + sentence[1:].removesuffix(".")
             self.add(function.__name__, clause, make_patch(function), *([also] if also else []), **overrides)

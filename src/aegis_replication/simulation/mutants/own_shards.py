@@ -6,11 +6,11 @@ from typing import Any, NoReturn
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._core.assembly.sharded_groups import ShardedGroups
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested, SnapshotsDropped
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -19,33 +19,33 @@ from aegis_replication.state_machine.own import MachineFailed, OwnMachine
 bugs = MutantGroup(scenario="own-shards")
 
 
-@bugs.instead(ShardedEngine, "_on_snapshots_dropped")
-def files_kept_after_move(engine: ShardedEngine, event: SnapshotsDropped) -> None:
+@bugs.instead(ShardedGroups, "_on_snapshots_dropped")
+def files_kept_after_move(groups: ShardedGroups, event: SnapshotsDropped) -> None:
     """A replica that has moved away leaves the files of its machine."""
-    engine.freeing.on_dropped(event.group, engine.now_ms)
+    groups.freeing.on_dropped(event.group, groups.now_ms)
 
 
 bugs.add(
     "leftover_files_kept",
     "a starting node keeps the files of a machine that a crash has left without a log",
-    instead(ShardedEngine, "_delete_leftover_files", lambda engine: None),
+    instead(ShardedGroups, "_delete_leftover_files", lambda groups: None),
 )
 
 
 # The files must also survive the move, or a new replica would find none.
-@bugs.around(ShardedEngine, "_open", also=instead(ShardedEngine, "_on_snapshots_dropped", files_kept_after_move))
-def old_files_reused(open_replica: Any, engine: ShardedEngine, placement: Placement, effects: Effects) -> None:
+@bugs.around(ShardedGroups, "_open", also=instead(ShardedGroups, "_on_snapshots_dropped", files_kept_after_move))
+def old_files_reused(open_replica: Any, groups: ShardedGroups, placement: Placement, effects: Effects) -> None:
     """A replica that comes back to a node opens the files of the earlier one."""
-    with replaced(engine._options.own, "drop", lambda shard: None):
-        open_replica(engine, placement, effects)
+    with replaced(groups._options.own, "drop", lambda shard: None):
+        open_replica(groups, placement, effects)
 
 
-@bugs.around(ShardedEngine, "_free")
-def files_deleted_before_log(free: Any, engine: ShardedEngine, shard: GroupId, effects: Effects) -> None:
+@bugs.around(ShardedGroups, "_free")
+def files_deleted_before_log(free: Any, groups: ShardedGroups, shard: GroupId, effects: Effects) -> None:
     """A machine's files are deleted before the removal of its log is durable."""
-    free(engine, shard, effects)
-    if engine._options.own is not None:
-        engine._options.own.drop(shard)
+    free(groups, shard, effects)
+    if groups._options.own is not None:
+        groups._options.own.drop(shard)
 
 
 def _forget_failure(fail: Any, machine: OwnMachine, error: Exception) -> NoReturn:

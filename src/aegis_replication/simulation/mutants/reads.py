@@ -12,7 +12,7 @@ from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.leader_lease import NEVER, LeaderLease
 from aegis_replication._core.consensus.messages import ReadIndex, ReadIndexReply
 from aegis_replication._core.consensus.replica_state import ReplicaState
-from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.groups.groups import Groups
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.log import EntryId
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
@@ -46,10 +46,10 @@ def lease_from_answer(confirm_reads: Any, contact: HeartbeatRounds) -> None:
         contact.lease._start_ms = contact._state.now_ms
 
 
-@bugs.around(ReplicationEngine, "release_leased")
-def lease_not_checked_again(release_leased: Any, engine: ReplicationEngine, effects: Effects, now_ms: float) -> None:
+@bugs.around(Groups, "release_leased")
+def lease_not_checked_again(release_leased: Any, groups: Groups, effects: Effects, now_ms: float) -> None:
     """Reads by lease are answered however long the node stood still meanwhile."""
-    release_leased(engine, effects, NEVER)
+    release_leased(groups, effects, NEVER)
 
 
 @bugs.around(HeartbeatRounds, "confirm_reads")

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.engine.room import PLENTY_BYTES, Rooms
+from aegis_replication._core.groups.room import PLENTY_BYTES, Rooms
 from aegis_replication._core.replica import replica
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.reclaiming import Reclaiming

@@ -5,11 +5,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.assembly.sharded_groups import ShardedGroups
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.sharding import balancing, orders, reconciliation
 from aegis_replication._core.sharding.catalog_machine import catalog_of
-from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.freeing import ReplicaDeletion
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.node_reports import NodeReports
@@ -58,7 +58,7 @@ def catalog_not_saved(saved: SavedCatalog, effects: Effects) -> bool:
 bugs.add(
     "new_directory_takes_places",
     "a node with a new data directory opens the shards that the catalog placed on its lost one",
-    instead(ShardedEngine, "_is_in_catalog", lambda engine: engine.node in engine.catalog.nodes),
+    instead(ShardedGroups, "_is_in_catalog", lambda groups: groups.node in groups.catalog.nodes),
 )
 
 
@@ -81,11 +81,11 @@ bugs.add(
 )
 
 
-@bugs.around(ShardedEngine, "_open")
-def known_committed_told_late(open_shard: Any, engine: ShardedEngine, placement: Placement, effects: Effects) -> None:
+@bugs.around(ShardedGroups, "_open")
+def known_committed_told_late(open_shard: Any, groups: ShardedGroups, placement: Placement, effects: Effects) -> None:
     """A replica that is opened can elect itself before it learns at which entry its shard was settled."""
     with replaced(Raft, "on_known_committed", lambda raft, entry: None):
-        open_shard(engine, placement, effects)
+        open_shard(groups, placement, effects)
 
 
 bugs.add(

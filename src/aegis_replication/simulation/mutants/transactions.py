@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from aegis_replication._classes.member_programs import MemberPrograms
+from aegis_replication._core.assembly.resolver import Resolver
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.sharding import admission, move_targets
-from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.transactions import resolution
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
 from aegis_replication._core.transactions.coordinator import Coordinator

@@ -16,7 +16,7 @@ from aegis_replication.state_machine.base import Machine
 
 FAULT_COUNTERS: Final = ("backup_taken", "backup_abandoned")
 
-_Script: TypeAlias = Generator[Mapping[NodeId, ask.BackupRequest], dict[NodeId, bytes], None]
+_Script: TypeAlias = Generator[Mapping[NodeId, ask.BackupRequest], dict[NodeId, bytes]]
 """Yields a request for each of some nodes, and is sent the answers that came within a period. {} lets a period pass."""
 
 
@@ -130,7 +130,7 @@ class ShardBackupClient(Operator):
     def _read_replica_state(self, node: NodeId, shard: GroupId) -> bytes:
         """Return the state of a replica, all at once. Raises Unavailable if there is none."""
         host = self._cluster.hosts[node]
-        if not host.is_up or shard not in host.engine.replicas or host.replica(shard).halted:
+        if not host.is_up or shard not in host.groups.replicas or host.replica(shard).halted:
             raise Unavailable(f"{node} has lost shard {shard}")
         return b"".join(host.replica(shard).machine.freeze())
 

@@ -6,14 +6,14 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._core.assembly.options import ShardOptions
 from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.keys.shards.factory import shard_machine
+from aegis_replication._core.keys.shards.replica import ShardReplica
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ManagementRequest, encode_management
-from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.shard_machine import shard_state_of
-from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, Sharding
 from aegis_replication.shard.map import ShardMap
@@ -165,13 +165,13 @@ class ShardedCluster(Cluster):
             host = self.hosts[node]
             if node not in catalog.nodes or catalog.nodes[node].wanted == "leaving":
                 yield f"{node} is still joining or leaving"
-            elif not host.is_retired and not host.engine.is_sharded:
+            elif not host.is_retired and not host.groups.is_sharded:
                 yield f"{node} isn't sharded"
-            elif not host.is_retired and not (host.is_up and host.engine.catalog.revision == catalog.revision):
+            elif not host.is_retired and not (host.is_up and host.groups.catalog.revision == catalog.revision):
                 yield f"{node} lacks revision {catalog.revision} of the catalog"
             elif not host.is_retired and (left := self.watch.shards_on_disk(node) - set(catalog.held_by(node))):
                 yield f"{node} hasn't freed shards {sorted(left)}"
-        overview = self.hosts[leader].engine.manager.overview() if leader else None
+        overview = self.hosts[leader].groups.manager.overview() if leader else None
         if overview is None or not overview.is_at_rest or catalog.is_rebalancing:
             yield f"the manager isn't at rest: {overview}"
         if catalog.revision != revision:
@@ -180,7 +180,7 @@ class ShardedCluster(Cluster):
     def _pending_shard_work(self, placement: Placement) -> Iterator[str]:
         """Yield what a shard lacks: its copies, its wanted leader, or entries or an intact state on some replica."""
         shard, hosts = placement.shard.id, [self.hosts[node] for node in placement.shard.voters]
-        replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.engine.replicas]
+        replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.groups.replicas]
         if not placement.is_settled or len(replicas) != self.catalog.sharding.replication_factor:
             yield f"shard {shard} has {len(replicas)} copies at {placement}"
         elif not replicas[0].raft.is_leader:

@@ -297,7 +297,7 @@ class ShardFaults(Injector):
         """Draw a node whose directory is to go. Returns None if no cluster could be expected to survive that now."""
         cluster, node = self._cluster, self._random.choice(self._active_members())
         hosts = [cluster.hosts[name] for name in self._active_members()]
-        homes = [host.engine.home.raft for host in hosts]
+        homes = [host.groups.home.raft for host in hosts]
         is_known = all(home.configurations.oldest.incarnations.get(node) for home in homes)
         is_whole = self._bit_rot.is_all_repaired and all(host.is_up for host in hosts) and not self._absent_nodes
         if node in self._lost or not (is_known and is_whole and self._has_majority_without({node, *self._lost})):

@@ -7,10 +7,10 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
+from aegis_replication._core.keys.shards.merge_machine import Freeze, Stage, TakeOver
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
-from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, RecoveredGroup
 from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog
@@ -59,7 +59,7 @@ class ShardInvariantChecker(InvariantChecker):
     def on_turn(self, host: Host) -> None:
         """Check the replicas that had something to do, and the node's catalog."""
         assert isinstance(host, ShardedHost), f"{host.node} has no shards"
-        for group, replica in host.engine.touched_replicas.items():
+        for group, replica in host.groups.touched_replicas.items():
             self.catalog.on_replica(replica.raft)
             if group == CATALOG_GROUP:
                 before = self.catalog.newest
@@ -67,7 +67,7 @@ class ShardInvariantChecker(InvariantChecker):
                 if before is not self.catalog.newest:
                     _check_changes_for_load(before, self.catalog.newest, host.disk.faults)
                     self._check_new_and_merged_shards()
-                self.catalog.on_catalog_in_use(host.node, host.incarnation, host.engine.catalog.revision)
+                self.catalog.on_catalog_in_use(host.node, host.incarnation, host.groups.catalog.revision)
             elif (host.node, group) not in self._open_replicas:
                 self._on_opened(host, group)
             self._note_takeover(replica)

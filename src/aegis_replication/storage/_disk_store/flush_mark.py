@@ -23,7 +23,7 @@ def read_flush_mark(directory: str) -> int:
     """Return the sequence number up to which writes are known to have been flushed; 0 without a valid mark."""
     try:
         sequence, complement = _MARK.unpack_from(Path(directory, _FILE_NAME).read_bytes())
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0
     return int(sequence) if sequence == ~complement else 0
 

@@ -45,7 +45,7 @@ def require_engine() -> None:
     advice = "python -m pip install 'aegis-replication[disk]'"
     if sys.version_info[:2] > _NEWEST_PYTHON_WITH_WHEEL:
         newest = ".".join(map(str, _NEWEST_PYTHON_WITH_WHEEL))
-        advice += f"; if rocksdict has no wheel for this Python yet, use Python {newest} or earlier"
+        advice += f"; if rocksdict has no wheel for this Python yet, use Python {newest}"
     raise ConfigError(f"the disk store needs rocksdict, which is not installed: {advice}")
 
 

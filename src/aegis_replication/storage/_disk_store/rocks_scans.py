@@ -114,7 +114,7 @@ class _SuppressIncomplete:
 
     gave_up = False
 
-    def __enter__(self) -> "_SuppressIncomplete":
+    def __enter__(self) -> _SuppressIncomplete:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:

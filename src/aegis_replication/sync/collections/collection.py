@@ -11,8 +11,6 @@ from typing import Any, Protocol, Unpack, overload
 from aegis_replication._base.arguments import several
 from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica, WriteOptions
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, async_form, deadline_in, seconds_of, seconds_until
-from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
@@ -32,7 +30,7 @@ from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatc
 from aegis_replication.sync.watch import Mirror, Watch
 
 
-class Collection(Keyed[T, K]):
+class Collection[T, K = str]:
     """The objects of one type under a key prefix. Create one with `db.collection()`.
 
         orders = db.collection("orders/", Order)
@@ -46,7 +44,7 @@ class Collection(Keyed[T, K]):
 
     def __init__(
         self,
-        client: "_Client",
+        client: _Client,
         schema: Schema[T, K],
         default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS,
         indexes: IndexSet | None = None,
@@ -219,7 +217,7 @@ class Collection(Keyed[T, K]):
         """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`.
 
         Without either, the key becomes permanent. With `keep_ttl`, an existing key keeps its lease or its deadline,
-        and `ttl` or `lease` applies only to a new key.
+        and `ttl` or `lease` applies only to a new key. With `keep_ttl` alone, an absent key raises InvalidArgument.
         """
         name = self.key(key)
         data = self._schema.encode(name, value)
@@ -292,7 +290,7 @@ class Collection(Keyed[T, K]):
         return self._writes.touch(self.key(key), ttl, **options)
 
     def increment(
-        self: "Collection[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None, **options: Unpack[WriteOptions]
+        self: Collection[int, K], key: K, by: int = 1, *, ttl: Ttl | None = None, **options: Unpack[WriteOptions]
     ) -> int:
         """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
         return self._client.increment(self._schema.counter_key(key), by, ttl=ttl, **options)
@@ -330,6 +328,8 @@ class Collection(Keyed[T, K]):
         The build runs beside writers and other builds, resumes where it was interrupted, and skips built indexes. It
         calls `progress` after each step, and each step has the client's timeout. Raises UniqueViolation with the
         `duplicates` of unique indexes, and InvalidValue for an invalid object: correct these, and call it again.
+
+        Raises IndexNotReady while an object is listed under a former default of an indexed field.
         """
         self._maintain(Maintenance.build, progress)
 

@@ -6,14 +6,12 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Self
 
-from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.schema import EntryChange, Schema
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.sync.watch import Mirror, Watch
 
 
-class CollectionWatch(Keyed[T, K]):
+class CollectionWatch[T, K = str]:
     """An iterator over the changes of a collection. Create one with `Collection.watch`.
 
     If a change has an invalid value, the iteration raises InvalidValue, and may continue with the next change.
@@ -55,7 +53,7 @@ class CollectionWatch(Keyed[T, K]):
         return self._schema.change(self._watch.__next__())
 
 
-class CollectionMirror(Keyed[T, K], Mapping[K, T]):
+class CollectionMirror[T, K = str](Mapping[K, T]):
     """A read-only mapping from a collection's keys to its objects. Create one with `Collection.mirror`.
 
     Each lookup decodes a new object, so changing it affects no other reader. An invalid value raises InvalidValue when

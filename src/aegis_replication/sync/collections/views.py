@@ -9,8 +9,6 @@ from functools import partial
 from typing import Any, Self
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.writes import TransactionWrites
 from aegis_replication._client.collections.keys import Bound
@@ -23,7 +21,7 @@ from aegis_replication.sync.collections.finder import Finder
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 
-class CollectionBatch(Keyed[T, K]):
+class CollectionBatch[T, K = str]:
     """Adds a collection's writes to a batch, which sends them at its commit. Create one with `Collection.within`."""
 
     def __init__(self, batch: WriteBatch, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
@@ -46,14 +44,14 @@ class CollectionBatch(Keyed[T, K]):
         return self
 
     def increment(
-        self: "CollectionBatch[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None
-    ) -> "CollectionBatch[int, K]":
+        self: CollectionBatch[int, K], key: K, by: int = 1, *, ttl: Ttl | None = None
+    ) -> CollectionBatch[int, K]:
         """Add `by` to the number at `key` in a collection of `int`. A new key gets `ttl`."""
         self._batch.increment(self._schema.counter_key(key), by, ttl=ttl)
         return self
 
 
-class CollectionReader(Keyed[T, K]):
+class CollectionReader[T, K = str]:
     """Reads a collection in a snapshot or a transaction. Create one with `Collection.within`."""
 
     def __init__(self, source: Snapshot | Transaction, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
@@ -151,7 +149,7 @@ class CollectionReader(Keyed[T, K]):
         return self._finder.find_one(fields, values, reverse)
 
 
-class CollectionTransaction(CollectionReader[T, K]):
+class CollectionTransaction[T, K = str](CollectionReader[T, K]):
     """Reads and writes a collection in a transaction. Create one with `Collection.within`."""
 
     def __init__(self, transaction: Transaction, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
@@ -192,7 +190,7 @@ class CollectionTransaction(CollectionReader[T, K]):
                 return value
         return None
 
-    def increment(self: "CollectionTransaction[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
+    def increment(self: CollectionTransaction[int, K], key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
         return self._transaction.increment(self._schema.counter_key(key), by, ttl=ttl)
 

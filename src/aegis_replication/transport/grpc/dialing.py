@@ -19,7 +19,6 @@ from aegis_replication.transport.kinds import (
     ONLY_TCP_START,
     Connect,
     OnlyTcp,
-    P,
     StreamCut,
     closing_streams,
     is_http2_answer,
@@ -40,7 +39,7 @@ _CHANNEL_OPTIONS: Final = (
 _running_tasks: set[asyncio.Task[None]] = set()  # an event loop doesn't keep its tasks alive
 
 
-async def open_stream(connect: Connect, factory: Callable[[], P], address: str) -> P:
+async def open_stream[P: asyncio.Protocol](connect: Connect, factory: Callable[[], P], address: str) -> P:
     """Return a protocol of `factory` on a new stream, once the server that `connect` reaches has answered in HTTP/2.
 
     Proxies choose their route by `address`. Raises OSError, OnlyTcp, and ConfigError after a fork.

@@ -76,7 +76,7 @@ class Health:
             try:
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
                     service = decode_field(await anext(requests)).decode(errors="replace")
-            except (TimeoutError, StopAsyncIteration, ProtocolError):
+            except TimeoutError, StopAsyncIteration, ProtocolError:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no HealthCheckRequest was received")
             yield service if service in self.checks else None
         finally:

@@ -16,7 +16,7 @@ class Relay(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, other: "Relay | None" = None) -> None:
+    def __init__(self, other: Relay | None = None) -> None:
         self.ended = asyncio.Event()
         self.error: Exception | None = None  # with which this connection has ended
         self._other_side = other
@@ -64,7 +64,7 @@ class Relay(asyncio.Protocol):
         elif not self._other_side.transport.is_closing():
             self._other_side.transport.close()
 
-    async def join(self, unix: socket.socket) -> "Relay":
+    async def join(self, unix: socket.socket) -> Relay:
         """Make the connected socket `unix` the other connection, which owns it from now on, and return that."""
         loop = asyncio.get_running_loop()
         try:

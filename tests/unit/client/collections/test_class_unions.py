@@ -1,13 +1,12 @@
 """Tests of unions of classes as the type of a collection or queue: which are refused, and that the advice works."""
 
 from dataclasses import dataclass, make_dataclass
-from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypeAliasType, TypedDict
 
 import attrs
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._values.field_errors import FieldError

@@ -124,7 +124,39 @@ async def test_a_put_that_keeps_the_ttl_is_one_request(db: aegis.Client, monkeyp
     for name in ("read", "get_many", "topology"):
         monkeypatch.setattr(db._dispatcher, name, None)
 
-    assert await counters.put("ada", 1, keep_ttl=True)
+    assert await counters.put("ada", 1, ttl=HOUR, keep_ttl=True)
+
+
+@pytest.mark.long
+async def test_put_with_keep_ttl_alone_refuses_an_absent_record(db: aegis.Client, sessions: Any) -> None:
+    with pytest.raises(aegis.InvalidArgument, match="no ttl to keep"):
+        await sessions.put("ada", Session("a"), keep_ttl=True)
+    async with db.transaction() as tx:
+        with pytest.raises(aegis.InvalidArgument, match="no ttl to keep"):
+            await sessions.within(tx).put("ada", Session("a"), keep_ttl=True)
+
+    assert await sessions.get("ada") is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ttl", [None, HOUR])
+async def test_record_that_is_deleted_during_a_put_with_keep_ttl_stays_absent(
+    db: aegis.Client, monkeypatch: Any, ttl: float | None
+) -> None:
+    async def read_and_remove(*arguments: Any) -> Any:
+        found = await read(*arguments)
+        if found[0]:
+            await counters.delete("ada")
+        return found
+
+    counters, read = db.collection("c/", int), expiries.read_expiry
+    await counters.put("ada", 0, ttl=ttl)
+    monkeypatch.setattr(expiries, "read_expiry", read_and_remove)
+
+    with pytest.raises(aegis.InvalidArgument, match="no ttl to keep"):
+        await counters.put("ada", 1, keep_ttl=True)
+
+    assert await counters.get("ada") is None
 
 
 @pytest.mark.long

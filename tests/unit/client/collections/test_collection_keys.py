@@ -317,7 +317,7 @@ async def test_delete_range_stays_within_the_collection(db: aegis.Client, visits
 
 
 def test_the_key_type_defaults_to_str_at_run_time() -> None:
-    for generic in (aegis.Collection, aegis.Entry, aegis.EntryPage, aegis.EntryChange, sync.CollectionMirror):
+    for generic in (aegis.Collection, aegis.Entry, aegis.EntryPage, aegis.EntryChange, sync.CollectionWatch):
         assert (get_args(generic[bytes]), get_args(generic[bytes, int])) == ((bytes, str), (bytes, int))
 
 

@@ -438,3 +438,21 @@ def test_lossy_default_value_is_rejected(hint, default):
     kind = pydantic.create_model("Model", item=(hint, default))
     with pytest.raises(aegis.InvalidValue, match="field 'item'"):
         stored(kind, kind())
+
+
+def test_dataclass_that_was_read_is_written_with_the_defaults_that_its_record_lacked() -> None:
+    user = make_dataclass("User", [("plan", str, "free")], frozen=True)
+    team = make_dataclass("Team", [("users", dict[str, list[user | None]]), ("size", int, 1)])
+
+    for kind, lacking, whole in [
+        (user, b"{}", b'{"plan":"free"}'),
+        (tuple[user, int], b"[{},1]", b'[{"plan":"free"},1]'),
+        (team, b'{"users":{"a":[{},null]}}', b'{"users":{"a":[{"plan":"free"},null]},"size":1}'),
+    ]:
+        assert stored(kind, msgspec.json.decode(lacking, type=kind)) == whole
+
+
+def test_default_that_readers_would_refuse_stays_out_of_a_record_that_lacked_it() -> None:
+    kind = make_dataclass("User", [("age", int, None), ("score", float, float("inf")), ("tag", Any, len)])
+
+    assert stored(kind, msgspec.json.decode(b"{}", type=kind)) == b"{}"

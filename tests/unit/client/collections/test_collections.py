@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeAliasType
 from unittest.mock import patch
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 import aegis_replication as aegis
 from aegis_replication import sync

@@ -14,7 +14,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Client, Cluster, LocalCluster
 from aegis_replication._client.coordination import lease_requests
-from aegis_replication._core.coordination.client.recipes import Recipe
+from aegis_replication._core.coordination.recipes import Recipe
 from aegis_replication.state_machine.coordination import LimitHistory, Select
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

@@ -80,7 +80,7 @@ class Actor:
             self.unknown = error
         except aegis.AegisError as error:
             self.check_failure(error)
-        except (asyncio.CancelledError, Interrupted):
+        except asyncio.CancelledError, Interrupted:
             assert self.cancelled_at is not None, self
         if self.cancelled_at is not None:
             assert now() <= self.cancelled_at + CLEANUP_SECONDS, self

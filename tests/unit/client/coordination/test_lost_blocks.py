@@ -16,8 +16,6 @@ def lose_soon(*leases):
 
 
 async def fail_in_a_task_group():
-    """Before Python 3.13, this leaves the task marked as cancelled."""
-
     async def fail():
         raise ValueError
 

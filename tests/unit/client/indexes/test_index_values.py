@@ -8,6 +8,8 @@ from math import inf
 from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict, TypeVar
 from uuid import UUID
 
+import attrs
+import msgspec
 import pydantic
 import pytest
 from hypothesis import given
@@ -15,7 +17,7 @@ from hypothesis import strategies as st
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval
-from aegis_replication._client.collections.indexes.values import encode_value
+from aegis_replication._client.collections.indexes.values import Field, encode_value
 from tests.support import variants
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -104,6 +106,50 @@ async def test_dotted_fields_and_defaults_are_indexed_as_readers_get_them() -> N
 
         assert [each.key for each in await people.find({"address.city": None})] == ["old", "bob"]
         assert await people.count({"address.city": "York", "limit": 1.0}) == 1
+
+
+def with_default(default: Any) -> list[Any]:
+    """Return a class of each kind whose field `plan` has `default`."""
+    fields, hints = [("plan", str | None, default)], {"__annotations__": {"plan": str | None}, "plan": default}
+    return [
+        make_dataclass("User", fields),
+        make_dataclass("User", [("plan", str | None, pydantic.Field(default))]),
+        msgspec.defstruct("User", [("age", int), *fields]),
+        pydantic.create_model("User", plan=(str | None, default)),
+        attrs.define(type("User", (), hints)),
+    ]
+
+
+def test_default_of_an_indexed_field_is_known_for_each_kind_of_class() -> None:
+    for default in "free", None:
+        for kind in with_default(default):
+            outer = make_dataclass("Outer", [("user", kind | None, None)])
+
+            assert Field(kind, "plan").defaults == [encode_value(default)], kind
+            assert Field(outer, "user.plan").defaults == [encode_value(None), encode_value(default)], kind
+    assert Field(with_default(None)[2], "age").defaults == []
+    assert Field(with_default("\ud800")[0], "plan").defaults == []
+
+
+async def test_build_refuses_a_changed_default_while_records_are_listed_under_the_old_one() -> None:
+    async with aegis.open() as db:
+        await db.put("users/old", "{}")
+        first, second, third = (
+            db.collection("users/", with_default(each)[0], indexes=[Index("plan")]) for each in (None, "free", "paid")
+        )
+        await first.build_indexes()
+
+        for _ in range(2):
+            with pytest.raises(aegis.IndexNotReady, match="under a former default"):
+                await second.build_indexes()
+        assert await first.count(plan=None) == 1
+
+        await second.check_indexes(repair=True)
+        await second.build_indexes()
+        assert await second.count(plan="free") == 1
+
+        await second.update("old", set={"plan": "free"})
+        await third.build_indexes()
 
 
 async def test_a_validated_value_is_indexed() -> None:

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from aegis_replication import AegisError, InvalidArgument, sync
-from tests.support import engine_clients, variants
+from tests.support import served_group_lab, variants
 from tests.support.instance_lab import Account
 
-story = partial(engine_clients.story, auto_rebalance=False)
+story = partial(served_group_lab.story, auto_rebalance=False)
 
 WRITES = {
     "put": lambda db: db.put("k", "1"),

@@ -7,7 +7,7 @@ from aegis_replication._core.auth.rules import CLUSTER_ADMIN, AccessRequest, Acc
 from aegis_replication._core.consensus.membership import Membership
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 LIST, ADD = AccessRequest(None, 1), AccessRequest(AddUser("root", Account((CLUSTER_ADMIN,), (bytes(32),))), 2)
 
@@ -16,7 +16,7 @@ LIST, ADD = AccessRequest(None, 1), AccessRequest(AddUser("root", Account((CLUST
 def cluster(monkeypatch):
     """A cluster whose catalog n1 leads."""
     monkeypatch.setattr(Membership, "check_access_support", lambda membership: None)  # these nodes announce no features
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.admin(Transfer("n1"))
     cluster.rest()
     return cluster

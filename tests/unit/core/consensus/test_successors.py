@@ -4,10 +4,9 @@ import pytest
 
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.invariants import check
-from aegis_replication._core.consensus.leader import DISK_STALL_TIMEOUTS
-from aegis_replication._core.consensus.leadership_transfer import RETRY_PAUSE_TIMEOUTS
 from aegis_replication._core.consensus.messages import AppendReply, TimeoutNow
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.timeouts import DISK_STALL_TIMEOUTS, RETRY_PAUSE_TIMEOUTS
 from tests.support.raft_replicas import COMMANDS, replicating, settle, time_out, told
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
-from aegis_replication._core.coordination.client.recipes import Read, Recipe, Wait
-from aegis_replication._core.coordination.client.validity import Validity
+from aegis_replication._core.coordination.recipes import Read, Recipe, Wait
+from aegis_replication._core.coordination.validity import Validity
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, Delete, Store
 from aegis_replication.state_machine.coordination import Header, Selection, WholeItem

@@ -161,7 +161,7 @@ async def test_new_node_waits_for_what_another_new_node_has_inherited(cluster):
     await asyncio.sleep(2)
     cluster.starved = {"n3"}
 
-    with patch.object(cluster.nodes["n3"].engine.objects.gossip, "_on_seen"):  # n3 knows only that n2 was empty
+    with patch.object(cluster.nodes["n3"].groups.objects.gossip, "_on_seen"):  # n3 knows only that n2 was empty
         await cluster.client().remove_node("n1")
         await asyncio.sleep(4)
 
@@ -225,7 +225,7 @@ def test_initial_voter_with_a_new_directory_serves_no_objects_and_says_why(is_sh
                 with pytest.raises(Unavailable, match="until it has reached n2, n3"):
                     await call(timeout=5)
 
-            db.node.engine.handle(PeerRefused("n2", PeerInfo(has_log=True, is_sharded=is_sharded)))
+            db.node.groups.handle(PeerRefused("n2", PeerInfo(has_log=True, is_sharded=is_sharded)))
 
             with pytest.raises(Unavailable, match="its peers haven't admitted it"):
                 await visits.value(timeout=0.1)

@@ -1,11 +1,13 @@
 """The updates of a lost node bring back no removed data, neither by its return nor by an import."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication.crdt import LWWMap, ORMap, ORSet, ResettableCounter, RWSet
+from tests.support.object_clusters import on_nodes
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -183,3 +185,68 @@ def test_update_that_a_deletion_has_not_seen_survives_it_also_on_a_node_that_was
             assert await tokens.value(consistency="all") == {0: "renewed"}
 
     run(main())
+
+
+async def export_late_update_of_a_summed_counter(cluster, method):
+    """Return the export of n3, which has called `method` on a counter at 1 that the cluster has since summed to 3."""
+    await cluster.counter("n1", ResettableCounter).increment(consistency="all")
+    cluster.partition(["n3"])
+    await getattr(cluster.counter("n3", ResettableCounter), method)()
+    await cluster.client().crdt("cart", ORSet, node="n3").add("milk")
+    export = await cluster.client().export_crdts(node="n3", consistency="one")
+    await lose(cluster, "n3")
+    for _ in range(2):
+        await cluster.counter("n1", ResettableCounter).increment()
+    await asyncio.sleep(10)
+    return export
+
+
+@on_nodes()
+async def test_import_leaves_out_a_late_reset_that_would_remove_later_increments(cluster):
+    export = await export_late_update_of_a_summed_counter(cluster, "reset")
+
+    with pytest.raises(aegis.InvalidArgument, match="imported except 'visits'"):
+        await cluster.client().import_crdts(export, node="n1")
+
+    assert await cluster.values(ResettableCounter) == {3}
+
+
+@on_nodes()
+async def test_import_counts_a_late_increment_of_a_summed_counter(cluster):
+    export = await export_late_update_of_a_summed_counter(cluster, "increment")
+
+    await cluster.client().import_crdts(export, node="n1", consistency="all")
+
+    assert await cluster.values(ResettableCounter) == {4}
+
+
+@on_nodes()
+async def test_import_that_leaves_out_objects_waits_for_its_consistency_level(cluster):
+    export = await export_late_update_of_a_summed_counter(cluster, "reset")
+    cluster.starved = {"n2"}
+
+    with pytest.raises(aegis.NotEnoughNodes):
+        await cluster.client().import_crdts(export, node="n1", consistency="all", timeout=3)
+    cluster.starved = set()
+    with pytest.raises(aegis.InvalidArgument, match="imported except"):
+        await cluster.client().import_crdts(export, node="n1", consistency="all")
+
+    assert await cluster.client().crdt("cart", ORSet, node="n2").value() == {"milk"}
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+@on_nodes(1)
+async def test_second_import_is_left_out_if_its_source_has_summed_a_counter_that_was_reset_here(cluster, is_reset):
+    async with aegis.open() as source:
+        db, there = cluster.client(), source.crdt("visits", ResettableCounter)
+        await there.increment()
+        await db.import_crdts(await source.export_crdts())
+        if is_reset:
+            await cluster.counter("n1", ResettableCounter).reset()
+        await there.increment(5)
+        await asyncio.sleep(10)
+
+        with pytest.raises(aegis.InvalidArgument, match="except 'visits'") if is_reset else nullcontext():
+            await db.import_crdts(await source.export_crdts())
+
+        assert await cluster.values(ResettableCounter) == {0 if is_reset else 6}

@@ -39,12 +39,12 @@ async def test_object_log_does_not_affect_node_status_or_leadership():
     async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="unstarted", timeout=HUNG) as db:
         node = db.node
         for peer in "n2", "n3":  # they have answered once, and left before an election
-            node.engine.bootstrap_guard.record_peer_log(peer, False)
-        before = node.engine.peer_info
+            node.groups.bootstrap_guard.record_peer_log(peer, False)
+        before = node.groups.peer_info
 
         await db.crdt("visits", PNCounter).increment()
 
-        assert node.engine.peer_info == msgspec.structs.replace(before, features=before.features | HAS_OBJECTS)
+        assert node.groups.peer_info == msgspec.structs.replace(before, features=before.features | HAS_OBJECTS)
         assert not node.is_leader
         assert [*node.status()["groups"]] == ["1"]
         assert not any(str(OWN_GROUP) in figure.labels for figure in node_metrics(node))
@@ -153,7 +153,7 @@ async def test_node_removal_waits_until_a_peer_has_its_crdt_changes():
 async def until_leaving(node, why):
     """Wait until a node knows that it is leaving, and why."""
     async with asyncio.timeout(HUNG):
-        while why not in node.engine.departure():  # noqa: ASYNC110
+        while why not in node.groups.departure():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
@@ -170,7 +170,7 @@ async def test_decommissioning_first_hands_over_the_crdt_changes(is_dry_run):
         ):
             await db.manage(SetNodeState("n3", "leaving", is_dry_run=is_dry_run))
 
-        assert not cluster.nodes["n3"].engine.departure()
+        assert not cluster.nodes["n3"].groups.departure()
 
 
 @pytest.mark.long

@@ -158,10 +158,10 @@ def test_corrupt_entry_covered_by_snapshot_does_not_block_log_recycling():
 def test_at_most_one_large_change_is_merged_per_loop_iteration():
     lab, there = Lab(2), ORSet("there")
     changes = [encode_change("set", there.add(letter * 100_000)) for letter in "xy"]
-    engine = lab.hosts["a"].engine
-    engine.handle(Received("b", OWN_GROUP, wire.Gossip(msgspec.msgpack.encode(Run("there", 1, changes)))))
+    core = lab.hosts["a"].groups
+    core.handle(Received("b", OWN_GROUP, wire.Gossip(msgspec.msgpack.encode(Run("there", 1, changes)))))
 
     for _ in range(4):
-        engine.take_effects()
+        core.take_effects()
 
-    assert (engine.objects.store.seen, engine.has_more) == ({"there": 1}, True)
+    assert (core.objects.store.seen, core.has_more) == ({"there": 1}, True)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+import aegis_replication as aegis
 from aegis_replication._core.objects.store import ObjectLimits
 from tests.support.object_clusters import on_nodes
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -65,7 +66,7 @@ async def test_deleted_objects_stay_only_for_the_last_three_lost_nodes(cluster):
         await asyncio.sleep(2)
 
     for member in cluster.nodes.values():
-        assert {name for name, _ in member.engine.objects.store.deleted} == {*lost[-3:]}
+        assert {name for name, _ in member.groups.objects.store.deleted} == {*lost[-3:]}
 
 
 @pytest.mark.parametrize(("given", "expected"), [(("n1", "n2", "n3"), 2), (("n1",), 1), (("n1", "alias"), 1)], ids=str)
@@ -120,7 +121,7 @@ async def test_node_whose_flushes_take_seconds_can_be_removed_during_updates(clu
     await cluster.client().transfer_leader("n1")
     visits = cluster.counter("n1")
     await visits.increment(consistency="all")
-    slow = cluster.nodes["n3"].engine.objects.log
+    slow = cluster.nodes["n3"].groups.objects.log
     on_persisted = slow.on_persisted
 
     def report_late(number):
@@ -139,3 +140,118 @@ async def test_node_whose_flushes_take_seconds_can_be_removed_during_updates(clu
     load.cancel()
 
     assert await cluster.members() == {"n1", "n2"}
+
+
+async def restart_as_outsider(cluster):
+    """Remove n1 while it is down, and start it again. It has counted 1, and the members 2."""
+    await cluster.counter("n2").increment(consistency="all")
+    await asyncio.sleep(2)
+    await lose(cluster, "n1")
+    await cluster.counter("n2").increment(consistency="all")
+    await asyncio.sleep(15)
+    await cluster.start("n1")
+    await asyncio.sleep(3)
+
+
+@pytest.mark.long
+@on_nodes()
+async def test_first_read_of_a_new_client_skips_a_removed_node(cluster):
+    await restart_as_outsider(cluster)
+
+    assert await cluster.client_of("n1", "n2").crdt("visits", "PNCounter").value() == 2
+
+
+@pytest.mark.long
+@on_nodes()
+async def test_client_leaves_a_removed_node_once_one_of_its_addresses_leads_to_a_member(cluster):
+    await restart_as_outsider(cluster)
+    cluster._local_ports["alias"] = cluster._local_ports["n1"]
+    db = cluster.client_of("n1", "alias")
+    assert await db.crdt("visits", "PNCounter").value() == 1
+
+    cluster._local_ports["alias"] = cluster._local_ports["n2"]
+    for link in [*db._exchange.links.all()]:
+        if link.address == "alias":
+            db._exchange.links.drop(link, "the proxy has restarted")
+    for _ in range(3):
+        await asyncio.sleep(6)
+        await db.crdt("visits", "PNCounter").value()
+
+    assert await db.crdt("visits", "PNCounter").value() == 2
+
+
+@pytest.mark.long
+@on_nodes()
+async def test_node_that_is_added_again_without_a_restart_is_ready_only_with_the_updates_that_it_missed(cluster):
+    await cluster.counter("n1").increment(consistency="all")
+    await asyncio.sleep(2)
+    assert not cluster.signals("n3")[0]
+    await cluster.client().remove_node("n3")
+    await asyncio.sleep(15)
+    cluster.starved = {"n3"}
+    await cluster.counter("n1").increment()
+
+    await cluster.client().add_node("n3", "n3.invalid:1")
+    await asyncio.sleep(2)
+    assert cluster.signals("n3")[0]
+    cluster.starved = set()
+    await asyncio.sleep(5)
+
+    assert (cluster.signals("n3")[0], await cluster.counter("n3").value()) == (False, 2)
+
+
+async def count_in_new_processes(cluster, node, times):
+    """Increment the counter in `times` processes of `node`, whose totals the collector then adds up."""
+    for _ in range(times):
+        await cluster.counter(node).increment()
+        await asyncio.sleep(1)
+        await cluster.restart(node)
+        await asyncio.sleep(3)
+    await asyncio.sleep(10)
+
+
+async def assert_refused(cluster, node):
+    await cluster.start(node)
+    with pytest.raises(aegis.Refused, match="or miscount"):
+        await cluster.client().add_node(node, f"{node}.invalid:1", timeout=10)
+
+
+@pytest.mark.long
+@on_nodes(4)
+async def test_lost_node_that_may_be_the_only_heir_of_a_handover_is_refused_after_a_sum(cluster):
+    await cluster.counter("n4").increment(consistency="all")
+    cluster.starved = {"n1", "n2"}
+    await cluster.counter("n4").increment(10)
+    await cluster.ask_leader_to_remove("n4")
+    await cluster.kill("n4")
+    await lose(cluster, "n3")
+    cluster.starved = set()
+    await count_in_new_processes(cluster, "n2", 2)
+
+    await assert_refused(cluster, "n3")
+
+
+@pytest.mark.long
+@on_nodes()
+async def test_lost_collector_is_refused_after_a_sum(cluster):
+    await count_in_new_processes(cluster, "n3", 3)
+    await lose(cluster, "n1")
+    await count_in_new_processes(cluster, "n3", 2)
+
+    await assert_refused(cluster, "n1")
+
+
+@pytest.mark.long
+@on_nodes()
+async def test_other_lost_node_returns_after_a_sum_and_its_late_increment_counts_once(cluster):
+    await cluster.counter("n3").increment(consistency="all")
+    cluster.partition(["n3"])
+    await cluster.counter("n3").increment(10)
+    await lose(cluster, "n3")
+    await count_in_new_processes(cluster, "n2", 3)
+
+    await cluster.start("n3")
+    await cluster.client().add_node("n3", "n3.invalid:1")
+    await asyncio.sleep(3)
+
+    assert await cluster.values() == {14}

@@ -47,6 +47,7 @@ from aegis_replication._core.protocol.wire import (
 from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.log import EntryId, Kind, SnapshotMeta, make_entry
 from aegis_replication.shard.reports import ReplicaReport, Report
+from aegis_replication.transport.packets import PacketBuffer
 from tests.support import variants
 
 ENTRIES = tuple(make_entry(5, 3, index, Kind.COMMANDS, bytes(20), count=1, stamp=9) for index in (7, 8))
@@ -73,7 +74,7 @@ HELLO_PACKET = encode_hello(Hello("peer", 1, 1, cluster="c", node="n1", incarnat
 def only_declared(decode: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return decode(*arguments)
-    except (ProtocolError, LimitExceeded):
+    except ProtocolError, LimitExceeded:
         return None
 
 
@@ -213,3 +214,17 @@ def test_invalid_packet_length_is_rejected_before_body_arrives(length: int) -> N
 @pytest.mark.parametrize("length", [1, 100])
 def test_split_packets_waits_for_body_of_valid_length(length: int) -> None:
     assert split_packets(LENGTH.pack(length), 100) == ([], 0)
+
+
+def test_large_packet_that_arrives_in_parts_is_copied_once_out_of_its_buffer():
+    size, buffer = 1 << 20, PacketBuffer()
+    buffer.take(LENGTH.pack(size) + bytes(size - 2), size)
+    buffer.take(b"\0", size)  # the buffer grows, and keeps room to spare
+
+    tracemalloc.start()
+    [packet] = buffer.take(b"\0", size)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert (type(packet), packet) == (bytes, bytes(size))
+    assert peak_bytes < 1.5 * size

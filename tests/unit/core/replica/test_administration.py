@@ -8,6 +8,7 @@ from aegis_replication._core.consensus.messages import EntriesWanted, Loss
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
+    ChooseCopy,
     Jointly,
     Members,
     Transfer,
@@ -24,21 +25,22 @@ from aegis_replication._core.replica.events import (
     Persisted,
     Received,
     Requested,
+    Ticked,
 )
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, LearnerLags, ProtocolError
 from aegis_replication.log import EntryId
 from tests.support import variants
-from tests.support.engines import GROUP, Engines
+from tests.support.group_lab import GROUP, GroupLab
 
 
 @pytest.fixture
-def cluster() -> Engines:
-    made = Engines()
+def cluster() -> GroupLab:
+    made = GroupLab()
     made.elect()
     return made
 
 
-def administer(cluster: Engines, request, *, at: str | None = None):
+def administer(cluster: GroupLab, request, *, at: str | None = None):
     number = cluster.ask(at or cluster.leader, encode_admin(request), kind=wire.ADMIN)
     cluster.run()
     return number
@@ -48,7 +50,7 @@ def members_of(body):
     return decode_members(msgspec.msgpack.encode(body))
 
 
-def test_the_leader_lists_the_members(cluster: Engines):
+def test_the_leader_lists_the_members(cluster: GroupLab):
     leader = cluster.leader
 
     status, body = cluster.answer(administer(cluster, Members()))
@@ -62,8 +64,8 @@ def test_the_leader_lists_the_members(cluster: Engines):
     assert members.pending == ""
 
 
-def test_member_list_shows_refusal_reason_until_peer_is_accepted(cluster: Engines):
-    leader = cluster.engines[cluster.leader]
+def test_member_list_shows_refusal_reason_until_peer_is_accepted(cluster: GroupLab):
+    leader = cluster.cores[cluster.leader]
     follower = next(name for name in cluster.names if name != cluster.leader)
     known, other = PeerInfo(incarnation=1), PeerInfo(incarnation=2)
     leader.handle(PeerConnected(follower, known))
@@ -83,7 +85,7 @@ def test_member_list_shows_refusal_reason_until_peer_is_accepted(cluster: Engine
     assert refused() == {}
 
 
-def test_follower_redirects_admin_request_to_leader(cluster: Engines):
+def test_follower_redirects_admin_request_to_leader(cluster: GroupLab):
     follower = next(name for name in cluster.names if name != cluster.leader)
 
     status, body = cluster.answer(administer(cluster, Members(), at=follower))
@@ -91,7 +93,7 @@ def test_follower_redirects_admin_request_to_leader(cluster: Engines):
     assert (status, body[0]) == (wire.NOT_LEADER, cluster.leader)
 
 
-def test_membership_change_is_answered_after_commit(cluster: Engines):
+def test_membership_change_is_answered_after_commit(cluster: GroupLab):
     for name in cluster.names:
         if name != cluster.leader:
             cluster.held[name] = []
@@ -109,7 +111,7 @@ def test_membership_change_is_answered_after_commit(cluster: Engines):
     assert cluster.replica(leader).raft.log.committed >= members_of(body).configuration_index
 
 
-def test_joint_change_is_answered_after_leaving_joint_consensus(cluster: Engines):
+def test_joint_change_is_answered_after_leaving_joint_consensus(cluster: GroupLab):
     leader = cluster.leader
     other = next(name for name in cluster.names if name != leader)
 
@@ -120,7 +122,7 @@ def test_joint_change_is_answered_after_leaving_joint_consensus(cluster: Engines
 
 
 @pytest.mark.parametrize("change", [Demote, Remove])
-def test_joint_change_is_answered_only_after_its_second_entry_is_committed(cluster: Engines, change):
+def test_joint_change_is_answered_only_after_its_second_entry_is_committed(cluster: GroupLab, change):
     leader = cluster.leader
     other, last = (name for name in cluster.names if name != leader)
     cluster.held[last] = []
@@ -138,7 +140,7 @@ def test_joint_change_is_answered_only_after_its_second_entry_is_committed(clust
     assert cluster.answer(request)[0] == wire.OK
 
 
-def test_no_op_membership_change_succeeds_without_log_entry(cluster: Engines):
+def test_no_op_membership_change_succeeds_without_log_entry(cluster: GroupLab):
     last = cluster.replica(cluster.leader).raft.log.last_index
 
     status, _ = cluster.answer(administer(cluster, Remove("n9")))
@@ -155,7 +157,7 @@ def test_no_op_membership_change_succeeds_without_log_entry(cluster: Engines):
         (AddLearner("n2"), "MemberExists", "is already a voter"),
     ],
 )
-def test_refused_change_reports_error_class_and_remedy(cluster: Engines, request_, name, words):
+def test_refused_change_reports_error_class_and_remedy(cluster: GroupLab, request_, name, words):
     status, (found, text) = cluster.answer(administer(cluster, request_))
 
     assert (status, found) == (wire.CHANGE_REFUSED, name)
@@ -166,14 +168,14 @@ def test_refused_change_reports_error_class_and_remedy(cluster: Engines, request
 @pytest.mark.parametrize(
     "body", [b"", b"\xc1", b"\x91\xa4what", b"\x92\xa7promote\x07", encode_admin(AddLearner("n4", "h:1" + "0" * 400))]
 )
-def test_malformed_admin_request_is_answered_as_invalid(cluster: Engines, body: bytes):
+def test_malformed_admin_request_is_answered_as_invalid(cluster: GroupLab, body: bytes):
     number = cluster.ask(cluster.leader, body, kind=wire.ADMIN)
     cluster.run()
 
     assert cluster.answer(number)[0] == wire.INVALID
 
 
-def test_old_leader_answers_transfer_with_new_leaders_name(cluster: Engines):
+def test_old_leader_answers_transfer_with_new_leaders_name(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
 
@@ -183,7 +185,7 @@ def test_old_leader_answers_transfer_with_new_leaders_name(cluster: Engines):
     assert cluster.leader == target
 
 
-def test_failed_transfer_is_reported_and_leader_keeps_serving(cluster: Engines):
+def test_failed_transfer_is_reported_and_leader_keeps_serving(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.held[target] = []
@@ -201,11 +203,11 @@ def test_failed_transfer_is_reported_and_leader_keeps_serving(cluster: Engines):
     assert cluster.answer(put)[0] == wire.OK
 
 
-def test_transfer_is_not_refused_if_its_target_wins_unnoticed(cluster: Engines):
+def test_transfer_is_not_refused_if_its_target_wins_unnoticed(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     number = cluster.ask(leader, encode_admin(Transfer(target)), kind=wire.ADMIN)
-    cluster._carry_out(leader, cluster.engines[leader].take_effects())  # delivers TimeoutNow
+    cluster._carry_out(leader, cluster.cores[leader].take_effects())  # delivers TimeoutNow
 
     cluster.cut.add(leader)
     cluster.tell(leader, PeerDisconnected(target))
@@ -215,7 +217,7 @@ def test_transfer_is_not_refused_if_its_target_wins_unnoticed(cluster: Engines):
     assert cluster.answer(number) == (wire.OK, target)
 
 
-def test_transfer_is_refused_if_timeout_now_is_lost(cluster: Engines):
+def test_transfer_is_refused_if_timeout_now_is_lost(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.cut.add(target)
@@ -228,7 +230,7 @@ def test_transfer_is_refused_if_timeout_now_is_lost(cluster: Engines):
 
 
 @pytest.mark.long
-def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(cluster: Engines):
+def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.cut.add(leader)
@@ -243,11 +245,11 @@ def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(clust
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_transfer_to_a_disconnected_voter_is_retryable_for_an_election_timeout(cluster: Engines, is_named):
+def test_transfer_to_a_disconnected_voter_is_retryable_for_an_election_timeout(cluster: GroupLab, is_named):
     leader = cluster.leader
     others = [name for name in cluster.names if name != leader]
     request = Transfer(others[0] if is_named else None)
-    for name in others:
+    for name in others[:1] if is_named else others:
         cluster.cut.add(name)
         cluster.tell(leader, PeerConnected(name, PeerInfo()))
         cluster.tell(leader, PeerDisconnected(name))
@@ -255,10 +257,12 @@ def test_transfer_to_a_disconnected_voter_is_retryable_for_an_election_timeout(c
     assert cluster.answer(administer(cluster, request))[1][0] == "ChangePending"
     assert cluster.replica(leader).raft.may_propose
     cluster.pass_time(160)
-    assert cluster.answer(administer(cluster, request))[1][0] == "ChangeRefused"
+    error = refusal(*cluster.answer(administer(cluster, request))[1])
+    assert type(error) is (ChangeRefused if is_named else ChangePending)
+    assert is_named or "has not heard from a majority" in str(error)
 
 
-def test_transfer_to_the_leader_does_not_join_a_transfer_to_another_node(cluster: Engines):
+def test_transfer_to_the_leader_does_not_join_a_transfer_to_another_node(cluster: GroupLab):
     target = next(name for name in cluster.names if name != cluster.leader)
     cluster.cut.add(target)
     administer(cluster, Transfer(target))
@@ -266,7 +270,7 @@ def test_transfer_to_the_leader_does_not_join_a_transfer_to_another_node(cluster
     assert cluster.answer(administer(cluster, Transfer(cluster.leader)))[1][0] == "ChangePending"
 
 
-def test_transfer_that_is_repeated_at_its_target_succeeds(cluster: Engines):
+def test_transfer_that_is_repeated_at_its_target_succeeds(cluster: GroupLab):
     """redpanda pull 3446: a client repeated a transfer that had succeeded, and the new leader refused it."""
     target = next(name for name in cluster.names if name != cluster.leader)
     administer(cluster, Transfer(target))
@@ -279,7 +283,7 @@ def test_transfer_that_is_repeated_at_its_target_succeeds(cluster: Engines):
     assert (cluster.leader, cluster.replica(target).raft.term) == (target, term)
 
 
-def test_failed_transfer_ends_under_steady_reads_and_allows_another(cluster: Engines):
+def test_failed_transfer_ends_under_steady_reads_and_allows_another(cluster: GroupLab):
     """openraft#1747: the transfer never ended, and reads kept the followers from electing another leader."""
     leader = cluster.leader
     target, other = (name for name in cluster.names if name != leader)
@@ -297,7 +301,7 @@ def test_failed_transfer_ends_under_steady_reads_and_allows_another(cluster: Eng
     assert cluster.answer(number) == (wire.OK, other)
 
 
-def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: Engines):
+def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.held[target] = []
@@ -313,7 +317,7 @@ def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: Engines):
     assert cluster.answer(put)[0] == wire.OK
 
 
-def test_commands_waiting_during_transfer_are_redirected_to_new_leader(cluster: Engines):
+def test_commands_waiting_during_transfer_are_redirected_to_new_leader(cluster: GroupLab):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.tell(leader, _request(cluster, Transfer(target)))
@@ -326,11 +330,11 @@ def test_commands_waiting_during_transfer_are_redirected_to_new_leader(cluster: 
     assert body[0] in (target, None)
 
 
-def _request(cluster: Engines, request):
+def _request(cluster: GroupLab, request):
     return Requested(9, 4711, wire.ADMIN, 1, encode_admin(request))
 
 
-def test_leader_transfers_leadership_before_shutdown(cluster: Engines):
+def test_leader_transfers_leadership_before_shutdown(cluster: GroupLab):
     leader = cluster.leader
 
     cluster.tell(leader, LeavingSoon())
@@ -340,7 +344,7 @@ def test_leader_transfers_leadership_before_shutdown(cluster: Engines):
 
 
 def test_single_node_keeps_leadership_before_shutdown():
-    cluster = Engines(["n1"])
+    cluster = GroupLab(["n1"])
     cluster.elect()
 
     cluster.tell("n1", LeavingSoon())
@@ -349,7 +353,7 @@ def test_single_node_keeps_leadership_before_shutdown():
     assert cluster.leader == "n1"
 
 
-def test_membership_change_on_deposed_leader_has_unknown_outcome(cluster: Engines):
+def test_membership_change_on_deposed_leader_has_unknown_outcome(cluster: GroupLab):
     leader = cluster.leader
     for name in cluster.names:
         if name != leader:
@@ -363,7 +367,7 @@ def test_membership_change_on_deposed_leader_has_unknown_outcome(cluster: Engine
     assert cluster.answer(number)[0] == wire.UNKNOWN
 
 
-def test_too_many_pending_admin_requests_return_change_pending(cluster: Engines):
+def test_too_many_pending_admin_requests_return_change_pending(cluster: GroupLab):
     for name in cluster.names:
         if name != cluster.leader:
             cluster.held[name] = []
@@ -377,13 +381,13 @@ def test_too_many_pending_admin_requests_return_change_pending(cluster: Engines)
     administration._changes.clear()
 
 
-def test_effects_report_peer_addresses_to_host(cluster: Engines):
+def test_effects_report_peer_addresses_to_host(cluster: GroupLab):
     leader = cluster.leader
     peer_info = PeerInfo(5, "10.0.0.2:7481", client_address="c:1")
     cluster.tell(leader, PeerConnected("n2" if leader != "n2" else "n3", peer_info))
-    engine = cluster.engines[leader]
+    core = cluster.cores[leader]
 
-    effects = engine.take_effects()
+    effects = core.take_effects()
 
     assert "10.0.0.2:7481" in effects.peer_addresses.values()
     assert set(effects.peer_addresses) == set(cluster.names) - {leader}
@@ -413,7 +417,7 @@ def test_refusal_maps_error_names_to_exception_classes():
     assert type(refusal("of a later version", "x")) is ChangeRefused
 
 
-def test_admin_request_with_invalid_utf8_name_is_rejected(cluster: Engines):
+def test_admin_request_with_invalid_utf8_name_is_rejected(cluster: GroupLab):
     """Such a request once crashed the leader, and then each of its successors."""
     named = encode_admin(Remove("xyz"))
     assert b"xyz" in named
@@ -426,7 +430,7 @@ def test_admin_request_with_invalid_utf8_name_is_rejected(cluster: Engines):
 
 
 @pytest.mark.long
-def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster: Engines):
+def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster: GroupLab):
     """The leader once crashed here, because the snapshot was to include an entry that wasn't applied yet."""
     leader = cluster.leader
     for number in range(3):
@@ -435,7 +439,7 @@ def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster:
     followers = [name for name in cluster.names if name != leader]
     cluster.put(leader, b"key", b"last")
     for name in (leader, *followers, *followers):
-        cluster._carry_out(name, cluster.engines[name].take_effects())
+        cluster._carry_out(name, cluster.cores[name].take_effects())
     replica = cluster.replica(leader)
     lost = Loss.of_state(EntryId(replica.raft.term, replica.applied))
 
@@ -444,3 +448,30 @@ def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster:
 
     assert cluster.leader == leader
     assert replica.snapshots.newest is None or replica.snapshots.newest.index <= replica.applied
+
+
+@pytest.mark.parametrize(("request_about", "is_brief"), [(Demote, False), (Transfer, False), (Transfer, True)])
+def test_leader_that_has_stalled_blames_no_member_for_the_silence(cluster: GroupLab, request_about, is_brief):
+    leader = cluster.leader
+    request = request_about(next(name for name in cluster.names if name != leader))
+    config = cluster.replica(leader).raft.config
+    cluster.now_ms += (config.election_timeout_min_ms if is_brief else config.election_timeout_max_ms) + 10
+    cluster.tell(leader, Ticked(cluster.now_ms, int(cluster.now_ms)))
+
+    _, body = cluster.answer(administer(cluster, request, at=leader))
+    status, _ = cluster.answer(administer(cluster, request, at=leader))
+
+    assert type(refusal(*body)) is ChangePending
+    assert status == wire.OK
+
+
+def test_leader_that_has_stalled_blames_no_chosen_copy_for_the_silence(cluster: GroupLab):
+    leader = cluster.leader
+    request = ChooseCopy(next(name for name in cluster.names if name != leader), 1)
+    cluster.now_ms += cluster.replica(leader).raft.config.election_timeout_max_ms + 10
+    cluster.tell(leader, Ticked(cluster.now_ms, int(cluster.now_ms)))
+
+    first, second = (refusal(*cluster.answer(administer(cluster, request, at=leader))[1]) for _ in range(2))
+
+    assert type(first) is ChangePending
+    assert "is known to differ" in str(second)

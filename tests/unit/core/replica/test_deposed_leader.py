@@ -13,7 +13,7 @@ from aegis_replication._core.protocol.admin import WAITING_MAX, Members, SetLeas
 from aegis_replication._core.protocol.management import Describe, Rebalance, SetNodeState
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.log import Kind
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 changes_in_effect = pytest.mark.parametrize(
     ("kind", "change"),
@@ -32,7 +32,7 @@ changes_in_effect = pytest.mark.parametrize(
 @pytest.fixture
 def cluster():
     """Three nodes, of which n1 leads the catalog."""
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.admin(Transfer("n1"))
     cluster.rest()
     return cluster
@@ -69,7 +69,7 @@ def test_leader_with_a_majority_acknowledges_a_change_in_effect_without_an_entry
 
 @pytest.mark.parametrize(("kind", "change"), [(wire.ADMIN, Remove("n4")), (wire.MANAGE, SetNodeState("n1", "up"))])
 def test_sole_voter_acknowledges_a_change_in_effect_at_once(kind, change):
-    cluster = ShardedEngines(nodes=1, replication_factor=1)
+    cluster = ShardedGroupLab(nodes=1, replication_factor=1)
 
     assert cluster.replies[send(cluster, kind, change)][0] == wire.OK
 
@@ -98,7 +98,7 @@ def test_isolated_leader_limits_the_changes_that_wait_for_confirmation(cluster, 
 @pytest.mark.long
 @pytest.mark.parametrize(("change", "status"), [(Promote("n2"), wire.NOT_LEADER), (SetLease(is_on=True), wire.UNKNOWN)])
 def test_leader_that_cannot_apply_an_entry_keeps_running_and_answers_a_waiting_change(cluster, change, status):
-    home = cluster.engines["n1"].home
+    home = cluster.cores["n1"].home
     home.commands._apply_in_steps = lambda entry: iter(Mock(side_effect=IncompatibleVersion("unknown command")), None)
     home.raft.propose(Kind.COMMANDS, home.machine.join([]))
     cluster.drops = lambda source, target, group, message: (  # so that no reply confirms n1 before the commit

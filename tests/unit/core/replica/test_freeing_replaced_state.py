@@ -2,9 +2,9 @@
 
 import pytest
 
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import SnapshotLoad
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import Put
 from tests.support import variants

@@ -6,16 +6,16 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import DiskSpaceChanged, PeerCongested
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.storage.flush_policy import FlushPolicy
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 
 
-def counts(cluster: Engines, name: str) -> tuple[int, int, int, int]:
+def counts(cluster: GroupLab, name: str) -> tuple[int, int, int, int]:
     proposals = cluster.replica(name).proposals
     return proposals.proposed, proposals.failed, proposals.refused, proposals.durations.count
 
 
 def test_committed_commands_are_counted_once_and_entries_are_timed() -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     leader = cluster.elect()
 
     for number in range(50):
@@ -29,7 +29,7 @@ def test_committed_commands_are_counted_once_and_entries_are_timed() -> None:
 
 
 def test_entry_duration_spans_append_to_apply() -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
     cluster.held = {name: [] for name in followers}
@@ -45,7 +45,7 @@ def test_entry_duration_spans_append_to_apply() -> None:
 
 
 def test_commands_with_unknown_outcome_count_as_failed() -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     old = cluster.elect()
     cluster.cut = {old}
 
@@ -61,7 +61,7 @@ def test_commands_with_unknown_outcome_count_as_failed() -> None:
 
 def test_rejected_commands_are_counted_separately() -> None:
     """Two commands exceed the queue limit. Then a full disk rejects one queued command and one later command."""
-    cluster = Engines(limits=ReplicaLimits(waiting_commands=3))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_commands=3))
     leader = cluster.elect()
 
     for _ in range(5):
@@ -78,7 +78,7 @@ def test_rejected_commands_are_counted_separately() -> None:
 
 def test_bytes_appended_per_loop_iteration_are_bounded() -> None:
     """The entries of a turn are sent and flushed before the next heartbeat can be sent."""
-    cluster = Engines(limits=ReplicaLimits(frame_bytes=1000, turn_bytes=4000))
+    cluster = GroupLab(limits=ReplicaLimits(frame_bytes=1000, turn_bytes=4000))
     leader = cluster.elect()
     cluster.writes.clear()
 
@@ -101,7 +101,7 @@ def test_flush_policy_records_duration_of_every_flush() -> None:
 
 @pytest.mark.parametrize(("commit_ms", "expected_bytes"), [(500, 400_000), (2000, 150_000)])
 def test_entry_on_a_saturated_link_allows_for_the_shortest_commit_up_to_a_second(commit_ms, expected_bytes) -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
     cluster.held = {name: [] for name in followers}
@@ -119,7 +119,7 @@ def test_entry_on_a_saturated_link_allows_for_the_shortest_commit_up_to_a_second
 
 
 def test_leader_whose_own_flushes_are_slow_proposes_during_one() -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     leader = cluster.elect()
     log = cluster.replica(leader).raft.log
     cluster.held = {leader: []}

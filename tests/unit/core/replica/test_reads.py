@@ -8,43 +8,43 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Persisted
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.state_machine import commands
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 
 
 @pytest.fixture
-def cluster() -> Engines:
-    engines = Engines()
-    engines.elect()
-    return engines
+def cluster() -> GroupLab:
+    cores = GroupLab()
+    cores.elect()
+    return cores
 
 
 @pytest.fixture
-def leased() -> Engines:
+def leased() -> GroupLab:
     """A cluster whose leader holds a read lease, and in which key `k` has the value `old`."""
-    engines = Engines()
-    leader = engines.elect()
-    engines.put(leader, b"k", b"old")
-    engines.run()
-    engines.replica(leader).raft.set_lease(150)
-    engines.pass_time(200)
-    assert engines.replica(leader).raft.lease_until_ms > engines.now_ms
-    return engines
+    cores = GroupLab()
+    leader = cores.elect()
+    cores.put(leader, b"k", b"old")
+    cores.run()
+    cores.replica(leader).raft.set_lease(150)
+    cores.pass_time(200)
+    assert cores.replica(leader).raft.lease_until_ms > cores.now_ms
+    return cores
 
 
-def read(cluster: Engines, name: str, key: bytes = b"k", *, staleness_ms: int = 0) -> int:
+def read(cluster: GroupLab, name: str, key: bytes = b"k", *, staleness_ms: int = 0) -> int:
     """Send a read that any replica may answer, and return the request's number."""
     body = wire.encode_read(staleness_ms, commands.encode_query(commands.Get(key)))
     return cluster.ask(name, body, kind=wire.READ)
 
 
-def follower_of(cluster: Engines) -> str:
+def follower_of(cluster: GroupLab) -> str:
     return next(name for name in cluster.names if name != cluster.leader)
 
 
 # --- follower reads ---------------------------------------------------------------------------------------------------
 
 
-def test_follower_read_sees_acknowledged_write(cluster: Engines) -> None:
+def test_follower_read_sees_acknowledged_write(cluster: GroupLab) -> None:
     write = cluster.put(cluster.leader, b"k", b"v")
     cluster.run()
     assert cluster.answer(write)[0] == wire.OK
@@ -56,7 +56,7 @@ def test_follower_read_sees_acknowledged_write(cluster: Engines) -> None:
     assert cluster.answer(request) == (wire.OK, [b"v", 1])
 
 
-def test_concurrent_follower_reads_share_one_read_index_request(cluster: Engines) -> None:
+def test_concurrent_follower_reads_share_one_read_index_request(cluster: GroupLab) -> None:
     follower = follower_of(cluster)
 
     requests = [read(cluster, follower) for _ in range(50)]
@@ -67,7 +67,7 @@ def test_concurrent_follower_reads_share_one_read_index_request(cluster: Engines
     assert all(cluster.answer(request)[0] == wire.OK for request in requests)
 
 
-def test_follower_read_waits_until_read_index_is_applied(cluster: Engines) -> None:
+def test_follower_read_waits_until_read_index_is_applied(cluster: GroupLab) -> None:
     follower = follower_of(cluster)
     cluster.held[follower] = []
     write = cluster.put(cluster.leader, b"k", b"v")
@@ -85,7 +85,7 @@ def test_follower_read_waits_until_read_index_is_applied(cluster: Engines) -> No
     assert cluster.answer(request) == (wire.OK, [b"v", 1])
 
 
-def test_follower_read_is_dropped_when_leader_is_lost(cluster: Engines) -> None:
+def test_follower_read_is_dropped_when_leader_is_lost(cluster: GroupLab) -> None:
     leader, follower = cluster.leader, follower_of(cluster)
     cluster.cut.add(leader)
 
@@ -97,7 +97,7 @@ def test_follower_read_is_dropped_when_leader_is_lost(cluster: Engines) -> None:
 
 
 def test_follower_without_leader_answers_read_with_not_leader() -> None:
-    cluster = Engines()
+    cluster = GroupLab()
 
     request = read(cluster, "n1")
     cluster.run()
@@ -105,14 +105,14 @@ def test_follower_without_leader_answers_read_with_not_leader() -> None:
     assert cluster.answer(request) == (wire.NOT_LEADER, [None, None])
 
 
-def test_leader_serves_reads_addressed_to_any_replica(cluster: Engines) -> None:
+def test_leader_serves_reads_addressed_to_any_replica(cluster: GroupLab) -> None:
     request = read(cluster, cluster.leader)
     cluster.run()
 
     assert cluster.answer(request) == (wire.OK, None)
 
 
-def test_truncated_read_request_is_invalid(cluster: Engines) -> None:
+def test_truncated_read_request_is_invalid(cluster: GroupLab) -> None:
     requests = [cluster.ask(follower_of(cluster), body, kind=wire.READ) for body in (b"", b"\0\0\0")]
     cluster.run()
 
@@ -120,7 +120,7 @@ def test_truncated_read_request_is_invalid(cluster: Engines) -> None:
 
 
 def test_number_of_pending_reads_is_limited() -> None:
-    cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_reads=10))
     leader = cluster.elect()
     follower = follower_of(cluster)
     cluster.cut.add(leader)
@@ -137,7 +137,7 @@ def test_number_of_pending_reads_is_limited() -> None:
 
 
 def test_total_bytes_of_pending_reads_are_limited() -> None:
-    cluster = Engines(limits=ReplicaLimits(waiting_read_bytes=1000))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_read_bytes=1000))
     leader = cluster.elect()
     cluster.cut.update(name for name in cluster.names if name != leader)
 
@@ -157,7 +157,7 @@ def test_total_bytes_of_pending_reads_are_limited() -> None:
 
 
 def test_leader_unable_to_commit_limits_pending_reads() -> None:
-    cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_reads=10))
     leader = cluster.elect()
     follower = follower_of(cluster)
     cluster.cut.update(name for name in cluster.names if name != leader)
@@ -190,7 +190,7 @@ def test_leader_unable_to_commit_limits_pending_reads() -> None:
 
 
 def test_answered_reads_no_longer_count_towards_limit() -> None:
-    cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_reads=10))
     cluster.elect()
     follower = follower_of(cluster)
 
@@ -205,7 +205,7 @@ def test_answered_reads_no_longer_count_towards_limit() -> None:
 # --- bounded staleness ------------------------------------------------------------------------------------------------
 
 
-def test_stale_read_reuses_recent_read_index(cluster: Engines) -> None:
+def test_stale_read_reuses_recent_read_index(cluster: GroupLab) -> None:
     follower = follower_of(cluster)
     read(cluster, follower, staleness_ms=1000)
     cluster.run()
@@ -219,7 +219,7 @@ def test_stale_read_reuses_recent_read_index(cluster: Engines) -> None:
     assert sum(isinstance(message, ReadIndex) for _, _, message in cluster.messages) == asked
 
 
-def test_stale_read_requests_new_read_index_after_staleness_bound(cluster: Engines) -> None:
+def test_stale_read_requests_new_read_index_after_staleness_bound(cluster: GroupLab) -> None:
     follower = follower_of(cluster)
     read(cluster, follower, staleness_ms=1000)
     cluster.run()
@@ -237,13 +237,13 @@ def test_stale_read_requests_new_read_index_after_staleness_bound(cluster: Engin
 # --- lease reads ------------------------------------------------------------------------------------------------------
 
 
-def get(cluster: Engines, name: str) -> tuple[int, Effects]:
+def get(cluster: GroupLab, name: str) -> tuple[int, Effects]:
     """Send a read to the leader, and return the request's number and the effects."""
     request = cluster.get(name, b"k")
-    return request, cluster.engines[name].take_effects()
+    return request, cluster.cores[name].take_effects()
 
 
-def test_lease_read_sends_no_peer_messages(leased: Engines) -> None:
+def test_lease_read_sends_no_peer_messages(leased: GroupLab) -> None:
     leader = leased.leader
 
     _, effects = get(leased, leader)
@@ -252,23 +252,23 @@ def test_lease_read_sends_no_peer_messages(leased: Engines) -> None:
     assert len(effects.leased) == 1
 
 
-def test_lease_read_reply_is_released_before_lease_expires(leased: Engines) -> None:
+def test_lease_read_reply_is_released_before_lease_expires(leased: GroupLab) -> None:
     leader = leased.leader
     request, effects = get(leased, leader)
     until_ms = effects.leased[0].until_ms
 
-    leased.engines[leader].release_leased(effects, until_ms - 0.001)
+    leased.cores[leader].release_leased(effects, until_ms - 0.001)
 
     assert [wire.decode_reply(packet[4:])[0] for _, packet in effects.replies] == [request]
     assert effects.leased == []
 
 
-def test_lease_read_falls_back_to_quorum_after_lease_expires(leased: Engines) -> None:
+def test_lease_read_falls_back_to_quorum_after_lease_expires(leased: GroupLab) -> None:
     """This holds however long the process was paused after it last read the clock."""
     leader = leased.leader
     request, effects = get(leased, leader)
 
-    leased.engines[leader].release_leased(effects, effects.leased[0].until_ms)
+    leased.cores[leader].release_leased(effects, effects.leased[0].until_ms)
     withheld = effects.replies == []
     leased.run()
 
@@ -277,12 +277,12 @@ def test_lease_read_falls_back_to_quorum_after_lease_expires(leased: Engines) ->
 
 
 @pytest.mark.long
-def test_expired_lease_read_on_deposed_leader_is_not_served(leased: Engines) -> None:
+def test_expired_lease_read_on_deposed_leader_is_not_served(leased: GroupLab) -> None:
     leader = leased.leader
     leased.cut.add(leader)
     request, effects = get(leased, leader)
 
-    leased.engines[leader].release_leased(effects, effects.leased[0].until_ms)
+    leased.cores[leader].release_leased(effects, effects.leased[0].until_ms)
     leased.run()
     leased.pass_time(1000)
 

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
-from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.groups.groups import Groups
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
@@ -22,23 +22,23 @@ from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.events import NodeEvent, SnapshotInstalled
 from aegis_replication.log import NOTHING, EntryId, Kind
 from aegis_replication.state_machine import commands
-from tests.support.engines import GROUP, Engines
+from tests.support.group_lab import GROUP, GroupLab
 
 
 @pytest.fixture
-def cluster() -> Engines:
-    engines = Engines()
-    engines.elect()
-    return engines
+def cluster() -> GroupLab:
+    cores = GroupLab()
+    cores.elect()
+    return cores
 
 
-def commands_in(cluster: Engines, name: str) -> list[int]:
+def commands_in(cluster: GroupLab, name: str) -> list[int]:
     log = cluster.replica(name).raft.log
     entries = log.slice(log.first, log.last_index + 1)
     return [entry.count for entry in entries if entry.kind == Kind.COMMANDS]
 
 
-def test_write_returns_version_and_reaches_all_replicas(cluster: Engines) -> None:
+def test_write_returns_version_and_reaches_all_replicas(cluster: GroupLab) -> None:
     request = cluster.put(cluster.leader, b"k", b"v")
 
     cluster.run()
@@ -49,7 +49,7 @@ def test_write_returns_version_and_reaches_all_replicas(cluster: Engines) -> Non
     assert {cluster.replica(name).applied for name in cluster.names} == {cluster.replica("n1").raft.log.last_index}
 
 
-def test_write_is_acknowledged_only_after_majority_flush(cluster: Engines) -> None:
+def test_write_is_acknowledged_only_after_majority_flush(cluster: GroupLab) -> None:
     leader = cluster.leader
     followers = [name for name in cluster.names if name != leader]
     for name in followers:
@@ -64,7 +64,7 @@ def test_write_is_acknowledged_only_after_majority_flush(cluster: Engines) -> No
     assert cluster.answer(request) == (wire.OK, 1)
 
 
-def test_leader_counts_towards_majority_only_after_its_own_flush(cluster: Engines) -> None:
+def test_leader_counts_towards_majority_only_after_its_own_flush(cluster: GroupLab) -> None:
     leader = cluster.leader
     late = next(name for name in cluster.names if name != leader)
     cluster.held[leader], cluster.held[late] = [], []
@@ -78,7 +78,7 @@ def test_leader_counts_towards_majority_only_after_its_own_flush(cluster: Engine
     assert cluster.answer(request) == (wire.OK, 1)
 
 
-def test_simultaneous_commands_are_batched_into_one_entry(cluster: Engines) -> None:
+def test_simultaneous_commands_are_batched_into_one_entry(cluster: GroupLab) -> None:
     leader = cluster.leader
 
     requests = [cluster.put(leader, b"k%d" % i, b"v") for i in range(50)]
@@ -88,7 +88,7 @@ def test_simultaneous_commands_are_batched_into_one_entry(cluster: Engines) -> N
     assert [cluster.answer(request) for request in requests] == [(wire.OK, version) for version in range(1, 51)]
 
 
-def test_commands_are_batched_while_leader_flushes(cluster: Engines) -> None:
+def test_commands_are_batched_while_leader_flushes(cluster: GroupLab) -> None:
     leader = cluster.leader
     cluster.held[leader] = []
 
@@ -105,7 +105,7 @@ def test_commands_are_batched_while_leader_flushes(cluster: Engines) -> None:
 
 
 def test_entry_size_is_limited_in_bytes_and_commands() -> None:
-    cluster = Engines(limits=ReplicaLimits(frame_bytes=1000, frame_commands=20))
+    cluster = GroupLab(limits=ReplicaLimits(frame_bytes=1000, frame_commands=20))
     leader = cluster.elect()
 
     large = [cluster.put(leader, b"l%d" % i, b"x" * 400) for i in range(5)]
@@ -117,7 +117,7 @@ def test_entry_size_is_limited_in_bytes_and_commands() -> None:
     assert all(cluster.answer(request)[0] == wire.OK for request in [*large, huge, *small])
 
 
-def test_follower_redirects_with_leader_name_and_address(cluster: Engines) -> None:
+def test_follower_redirects_with_leader_name_and_address(cluster: GroupLab) -> None:
     leader = cluster.leader
     follower = next(name for name in cluster.names if name != leader)
 
@@ -128,7 +128,7 @@ def test_follower_redirects_with_leader_name_and_address(cluster: Engines) -> No
     assert cluster.answer(read) == (wire.NOT_LEADER, [leader, f"{leader}:7480"])
 
 
-def test_malformed_command_does_not_affect_others_in_batch(cluster: Engines) -> None:
+def test_malformed_command_does_not_affect_others_in_batch(cluster: GroupLab) -> None:
     leader = cluster.leader
 
     good = cluster.put(leader, b"a", b"1")
@@ -141,7 +141,7 @@ def test_malformed_command_does_not_affect_others_in_batch(cluster: Engines) -> 
     assert commands_in(cluster, leader) == [2]
 
 
-def test_a_malformed_query_is_refused(cluster: Engines) -> None:
+def test_a_malformed_query_is_refused(cluster: GroupLab) -> None:
     request = cluster.ask(cluster.leader, b"\xc1", kind=wire.QUERY)
 
     cluster.run()
@@ -149,7 +149,7 @@ def test_a_malformed_query_is_refused(cluster: Engines) -> None:
     assert cluster.answer(request)[0] == wire.INVALID
 
 
-def test_request_for_unknown_group_is_invalid(cluster: Engines) -> None:
+def test_request_for_unknown_group_is_invalid(cluster: GroupLab) -> None:
     cluster.tell("n1", Requested(7, 99, wire.COMMAND, 42, b""))
 
     cluster.run()
@@ -160,7 +160,7 @@ def test_request_for_unknown_group_is_invalid(cluster: Engines) -> None:
 
 
 def test_full_command_queue_returns_overloaded_until_drained() -> None:
-    cluster = Engines(limits=ReplicaLimits(waiting_commands=3))
+    cluster = GroupLab(limits=ReplicaLimits(waiting_commands=3))
     leader = cluster.elect()
 
     requests = [cluster.put(leader, b"k", b"v") for _ in range(5)]
@@ -173,7 +173,7 @@ def test_full_command_queue_returns_overloaded_until_drained() -> None:
 
 
 def test_uncommitted_bytes_limit_still_admits_one_large_command() -> None:
-    cluster = Engines(max_uncommitted_bytes=1000)
+    cluster = GroupLab(max_uncommitted_bytes=1000)
     leader = cluster.elect()
 
     first, second = cluster.put(leader, b"k", b"x" * 2000), cluster.put(leader, b"k", b"x")
@@ -189,7 +189,7 @@ def test_uncommitted_bytes_limit_still_admits_one_large_command() -> None:
 
 @pytest.mark.promise("An overloaded leader refuses writes")
 def test_leader_bounds_uncommitted_bytes_while_followers_hang() -> None:
-    cluster = Engines(max_uncommitted_bytes=5000, check_quorum=False)
+    cluster = GroupLab(max_uncommitted_bytes=5000, check_quorum=False)
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
     cluster.cut.update(followers)
@@ -211,7 +211,7 @@ def test_leader_bounds_uncommitted_bytes_while_followers_hang() -> None:
 
 
 def test_earlier_terms_entries_count_towards_uncommitted_bytes_limit() -> None:
-    cluster = Engines(max_uncommitted_bytes=5000)
+    cluster = GroupLab(max_uncommitted_bytes=5000)
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
     cluster.cut.update(followers)
@@ -239,7 +239,7 @@ def test_earlier_terms_entries_count_towards_uncommitted_bytes_limit() -> None:
 
 @pytest.mark.promise("An overloaded leader refuses writes")
 def test_unapplied_bytes_limit_returns_overloaded_until_entries_are_applied() -> None:
-    cluster = Engines(max_unapplied_bytes=2000)
+    cluster = GroupLab(max_unapplied_bytes=2000)
     leader = cluster.elect()
     taken = [cluster.put(leader, b"k", b"x" * 300) for _ in range(10)]
     cluster.held[leader] = []
@@ -258,7 +258,7 @@ def test_unapplied_bytes_limit_returns_overloaded_until_entries_are_applied() ->
     assert {cluster.answer(request)[0] for request in (*taken, after)} == {wire.OK}
 
 
-def test_a_read_sees_the_writes_before_it(cluster: Engines) -> None:
+def test_a_read_sees_the_writes_before_it(cluster: GroupLab) -> None:
     leader = cluster.leader
     cluster.put(leader, b"k", b"old")
     cluster.run()
@@ -269,7 +269,7 @@ def test_a_read_sees_the_writes_before_it(cluster: Engines) -> None:
     assert cluster.answer(read) == (wire.OK, [b"old", 1])
 
 
-def test_a_read_is_not_answered_without_a_majority(cluster: Engines) -> None:
+def test_a_read_is_not_answered_without_a_majority(cluster: GroupLab) -> None:
     leader = cluster.leader
     cluster.cut = {name for name in cluster.names if name != leader}
 
@@ -282,7 +282,7 @@ def test_a_read_is_not_answered_without_a_majority(cluster: Engines) -> None:
     assert cluster.answer(read)[0] == wire.NOT_LEADER
 
 
-def test_follower_still_redirects_to_leader_after_disconnect(cluster: Engines) -> None:
+def test_follower_still_redirects_to_leader_after_disconnect(cluster: GroupLab) -> None:
     follower = next(name for name in cluster.names if name != cluster.leader)
     leader = cluster.leader
     cluster.tell(follower, PeerDisconnected(leader))
@@ -294,7 +294,7 @@ def test_follower_still_redirects_to_leader_after_disconnect(cluster: Engines) -
 
 
 @pytest.mark.long
-def test_oversized_key_error_reports_size_and_limit(cluster: Engines) -> None:
+def test_oversized_key_error_reports_size_and_limit(cluster: GroupLab) -> None:
     request = cluster.put(cluster.leader, b"k" * 70_000, b"v")
     cluster.run()
 
@@ -302,7 +302,7 @@ def test_oversized_key_error_reports_size_and_limit(cluster: Engines) -> None:
 
 
 @pytest.mark.promise("An error tells you whether the write may have happened")
-def test_deposed_leader_reports_unknown_outcome_for_pending_write(cluster: Engines) -> None:
+def test_deposed_leader_reports_unknown_outcome_for_pending_write(cluster: GroupLab) -> None:
     old = cluster.leader
     cluster.cut = {old}
 
@@ -319,7 +319,7 @@ def test_deposed_leader_reports_unknown_outcome_for_pending_write(cluster: Engin
 
 
 def test_a_long_backlog_is_applied_in_slices() -> None:
-    cluster = Engines(limits=ReplicaLimits(apply_commands=10, frame_commands=10))
+    cluster = GroupLab(limits=ReplicaLimits(apply_commands=10, frame_commands=10))
     leader = cluster.elect()
     follower = next(name for name in cluster.names if name != leader)
     cluster.cut = {follower}
@@ -337,7 +337,7 @@ def test_a_long_backlog_is_applied_in_slices() -> None:
 
 
 def test_snapshot_threshold_triggers_snapshot_and_log_compaction() -> None:
-    cluster = Engines(snapshot_threshold=20, trailing_entries=2)
+    cluster = GroupLab(snapshot_threshold=20, trailing_entries=2)
     leader = cluster.elect()
 
     for _ in range(30):
@@ -351,7 +351,7 @@ def test_snapshot_threshold_triggers_snapshot_and_log_compaction() -> None:
 
 
 def test_snapshot_is_deferred_while_log_is_smaller_than_last_snapshot() -> None:
-    cluster = Engines(snapshot_threshold=5)
+    cluster = GroupLab(snapshot_threshold=5)
     leader = cluster.elect()
     for i in range(5):
         cluster.put(leader, b"large%d" % i, b"x" * 20_000)
@@ -367,7 +367,7 @@ def test_snapshot_is_deferred_while_log_is_smaller_than_last_snapshot() -> None:
 
 
 def test_follower_behind_compacted_log_receives_snapshot() -> None:
-    cluster = Engines(snapshot_threshold=20, trailing_entries=0)
+    cluster = GroupLab(snapshot_threshold=20, trailing_entries=0)
     leader = cluster.elect()
     late = next(name for name in cluster.names if name != leader)
     cluster.cut = {late}
@@ -388,20 +388,20 @@ def test_follower_behind_compacted_log_receives_snapshot() -> None:
 
 def test_snapshot_installed_is_reported_only_after_restore_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restoring a large state takes many turns after the last chunk has arrived."""
-    cluster = Engines(snapshot_threshold=20, trailing_entries=0, limits=ReplicaLimits(restore_pieces=1))
+    cluster = GroupLab(snapshot_threshold=20, trailing_entries=0, limits=ReplicaLimits(restore_pieces=1))
     leader = cluster.elect()
     late = next(name for name in cluster.names if name != leader)
     turns: list[tuple[bool, LogIndex, list[NodeEvent]]] = []
-    take_effects = ReplicationEngine.take_effects
+    take_effects = Groups.take_effects
 
-    def watched(engine: ReplicationEngine) -> Effects:
-        effects = take_effects(engine)
-        if engine.node == late:
+    def watched(core: Groups) -> Effects:
+        effects = take_effects(core)
+        if core.node == late:
             replica = cluster.replica(late)
             turns.append((bool(replica.loading), replica.applied, list(effects.events)))
         return effects
 
-    monkeypatch.setattr(ReplicationEngine, "take_effects", watched)
+    monkeypatch.setattr(Groups, "take_effects", watched)
     cluster.cut = {late}
     cluster.pass_time(1000)
     session = b"s" * 16
@@ -421,7 +421,7 @@ def test_snapshot_installed_is_reported_only_after_restore_finishes(monkeypatch:
 
 def test_requests_get_not_leader_when_leadership_is_won_and_lost_at_once() -> None:
     """Both happen between two calls of `take_effects`. Requests must not wait until this node leads again."""
-    cluster = Engines()
+    cluster = GroupLab()
     while not any(type(message) is VoteReply and not message.pre for _, _, message in cluster.messages):
         cluster.now_ms += 1
         for name in cluster.names:
@@ -429,7 +429,7 @@ def test_requests_get_not_leader_when_leadership_is_won_and_lost_at_once() -> No
         for name in cluster.names:
             if cluster.replica(name).raft.is_leader:
                 break
-            cluster._carry_out(name, cluster.engines[name].take_effects())
+            cluster._carry_out(name, cluster.cores[name].take_effects())
         assert cluster.now_ms < 5000
     winner = next(name for name in cluster.names if cluster.replica(name).raft.is_leader)
     other = next(name for name in cluster.names if name != winner)
@@ -442,10 +442,10 @@ def test_requests_get_not_leader_when_leadership_is_won_and_lost_at_once() -> No
     cluster.run()
 
     assert cluster.answer(request)[0] == cluster.answer(read)[0] == wire.NOT_LEADER
-    assert not cluster.engines[winner].has_more
+    assert not cluster.cores[winner].has_more
 
 
-def test_two_simultaneous_follower_data_loss_reports_do_not_end_leadership(cluster: Engines) -> None:
+def test_two_simultaneous_follower_data_loss_reports_do_not_end_leadership(cluster: GroupLab) -> None:
     """The leader only logs both reports, and pending requests keep waiting."""
     leader = cluster.leader
     cluster.get(leader, b"k")
@@ -472,7 +472,7 @@ def test_two_simultaneous_follower_data_loss_reports_do_not_end_leadership(clust
 
 def test_received_snapshot_becomes_newest_even_if_log_is_ahead() -> None:
     """It has replaced the node's own snapshot on disk, which therefore can't be sent to followers any more."""
-    cluster = Engines(snapshot_threshold=1000)
+    cluster = GroupLab(snapshot_threshold=1000)
     leader = cluster.elect()
     for i in range(20):
         cluster.put(leader, b"%d" % i, b"v")
@@ -490,10 +490,10 @@ def test_received_snapshot_becomes_newest_even_if_log_is_ahead() -> None:
     assert any(write.snapshot == meta for name, write in cluster.writes if name == follower)
 
 
-def test_event_recorder_keeps_most_recent_events(cluster: Engines) -> None:
+def test_event_recorder_keeps_most_recent_events(cluster: GroupLab) -> None:
     cluster.put(cluster.leader, b"k", b"v")
 
-    story = cluster.engines[cluster.leader].recorder.format_lines()
+    story = cluster.cores[cluster.leader].recorder.format_lines()
 
     assert len(story) <= 100
     assert "Requested" in story[-1]
@@ -501,7 +501,7 @@ def test_event_recorder_keeps_most_recent_events(cluster: Engines) -> None:
 
 def test_missing_snapshot_file_triggers_new_snapshot() -> None:
     """Otherwise a follower would request it forever, and stall a cluster that needs that follower."""
-    cluster = Engines(snapshot_threshold=5)
+    cluster = GroupLab(snapshot_threshold=5)
     leader = cluster.elect()
     for number in range(8):
         cluster.put(leader, b"key", b"%d" % number)
@@ -517,7 +517,7 @@ def test_missing_snapshot_file_triggers_new_snapshot() -> None:
     assert snapshots.newest.index > gone.index
 
 
-def fill(cluster: Engines, keys: int) -> None:
+def fill(cluster: GroupLab, keys: int) -> None:
     """Write the given number of keys."""
     for first in range(0, keys, 100):
         batch = commands.Batch(tuple(commands.Put(b"%06d" % number, b"x") for number in range(first, first + 100)))
@@ -527,10 +527,10 @@ def fill(cluster: Engines, keys: int) -> None:
 
 @pytest.mark.long
 def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> None:
-    cluster = Engines(limits=ReplicaLimits(apply_commands=100))
+    cluster = GroupLab(limits=ReplicaLimits(apply_commands=100))
     leader = cluster.elect()
     fill(cluster, 5000)
-    engine, replica = cluster.engines[leader], cluster.replica(leader)
+    core, replica = cluster.cores[leader], cluster.replica(leader)
 
     removal = cluster.ask(leader, commands.encode_command(b"", 1, 1, commands.DeleteRange(b"")))
     turns = 0
@@ -538,7 +538,7 @@ def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> Non
         count = cluster.ask(leader, commands.encode_query(commands.Count(b"")), kind=wire.QUERY)
         cluster.tell(leader, Ticked(cluster.now_ms, int(cluster.now_ms)))
         for name in cluster.names:
-            cluster._carry_out(name, cluster.engines[name].take_effects())
+            cluster._carry_out(name, cluster.cores[name].take_effects())
         turns += 0 < len(replica.machine.inner) < 5000  # type: ignore[attr-defined]
         assert not cluster.is_answered(count) or cluster.answer(count) in ((wire.OK, 5000), (wire.OK, 0))
     cluster.run()
@@ -547,12 +547,12 @@ def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> Non
     assert turns > 1
     assert cluster.answer(removal) == (wire.OK, 5000)
     assert cluster.answer(count) == (wire.OK, 0)
-    assert not engine.has_more
+    assert not core.has_more
     assert len({cluster.replica(name).machine.digest() for name in cluster.names}) == 1
 
 
 @pytest.mark.long
-def test_large_list_queries_are_spread_over_loop_iterations(cluster: Engines) -> None:
+def test_large_list_queries_are_spread_over_loop_iterations(cluster: GroupLab) -> None:
     leader = cluster.leader
     fill(cluster, 5000)
 
@@ -562,14 +562,14 @@ def test_large_list_queries_are_spread_over_loop_iterations(cluster: Engines) ->
     answered = [0]
     while answered[-1] < len(lists):
         for name in cluster.names:
-            cluster._carry_out(name, cluster.engines[name].take_effects())
+            cluster._carry_out(name, cluster.cores[name].take_effects())
         answered.append(sum(map(cluster.is_answered, lists)))
 
     assert max(later - before for before, later in pairwise(answered)) < 20
     assert {cluster.answer(request)[0] for request in lists} == {wire.OK}
 
 
-def test_follower_refuses_reads_while_a_no_op_waits_for_disk_space(cluster: Engines) -> None:
+def test_follower_refuses_reads_while_a_no_op_waits_for_disk_space(cluster: GroupLab) -> None:
     """On a copy-on-write file system, even a write to the reserve can wait until space is freed."""
     full, *_ = (name for name in cluster.names if name != cluster.leader)
     cluster.tell(full, DiskSpaceChanged(0, "its disk is full"))
@@ -584,7 +584,7 @@ def test_follower_refuses_reads_while_a_no_op_waits_for_disk_space(cluster: Engi
 
 
 @pytest.mark.long
-def test_follower_with_full_disk_serves_only_stale_reads(cluster: Engines) -> None:
+def test_follower_with_full_disk_serves_only_stale_reads(cluster: GroupLab) -> None:
     leader = cluster.leader
     full, *_ = (name for name in cluster.names if name != leader)
     before = cluster.replica(full).applied

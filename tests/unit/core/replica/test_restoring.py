@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import restore_machine
 from aegis_replication._keys.machine import KeyValueMachine
@@ -53,7 +54,7 @@ def snapshot_at(index: int) -> tuple[SnapshotMeta, list[bytes]]:
     machine = SessionMachine(KeyValueMachine())
     for entry in ENTRIES[:index]:
         machine.apply(entry)
-    return SnapshotMeta(1, index, index, b"", 1), list(machine.freeze())
+    return SnapshotMeta(1, index, index, Configuration().encode(), 1), list(machine.freeze())
 
 
 def test_in_memory_machine_starts_from_snapshot_or_empty() -> None:

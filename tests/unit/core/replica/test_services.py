@@ -5,7 +5,7 @@ import pytest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, Transfer, encode_admin
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 
 
 class HeldService:
@@ -31,28 +31,28 @@ class HeldService:
 
 
 @pytest.fixture
-def cluster() -> Engines:
-    made = Engines()
+def cluster() -> GroupLab:
+    made = GroupLab()
     made.elect()
     return made
 
 
 @pytest.fixture
-def service(cluster: Engines) -> HeldService:
+def service(cluster: GroupLab) -> HeldService:
     held = cluster.replica(cluster.leader)._services[wire.ACCESS] = HeldService()
     return held
 
 
-def administer(cluster: Engines, request: Members | Transfer) -> None:
+def administer(cluster: GroupLab, request: Members | Transfer) -> None:
     cluster.ask(cluster.leader, encode_admin(request), kind=wire.ADMIN)
     cluster.run()
 
 
-def test_every_routed_request_kind_has_a_service(cluster: Engines) -> None:
+def test_every_routed_request_kind_has_a_service(cluster: GroupLab) -> None:
     assert set(cluster.replica(cluster.leader)._services) == set(wire.routed_to("group", "home"))
 
 
-def test_service_is_polled_only_while_requests_are_pending(cluster: Engines, service: HeldService) -> None:
+def test_service_is_polled_only_while_requests_are_pending(cluster: GroupLab, service: HeldService) -> None:
     administer(cluster, Members())
     assert service.polls == 0
     number = cluster.ask(cluster.leader, b"", kind=wire.ACCESS)
@@ -67,7 +67,7 @@ def test_service_is_polled_only_while_requests_are_pending(cluster: Engines, ser
 
 
 @pytest.mark.usefixtures("service")
-def test_pending_callers_are_redirected_when_leadership_is_lost(cluster: Engines) -> None:
+def test_pending_callers_are_redirected_when_leadership_is_lost(cluster: GroupLab) -> None:
     number = cluster.ask(cluster.leader, b"", kind=wire.ACCESS)
 
     administer(cluster, Transfer())
@@ -75,7 +75,7 @@ def test_pending_callers_are_redirected_when_leadership_is_lost(cluster: Engines
     assert cluster.answer(number)[0] == wire.NOT_LEADER
 
 
-def test_a_request_kind_without_a_service_is_invalid(cluster: Engines) -> None:
+def test_a_request_kind_without_a_service_is_invalid(cluster: GroupLab) -> None:
     del cluster.replica(cluster.leader)._services[wire.RESERVE]
 
     number = cluster.ask(cluster.leader, b"", kind=wire.RESERVE)

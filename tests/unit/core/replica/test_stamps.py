@@ -5,12 +5,12 @@ import pytest
 from aegis_replication._core.replica.stamps import LEAP_CONFIRM_MS, LEAP_MS, SteadyWallClock
 from aegis_replication.events import ClockLeapt
 from tests.support import variants
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 
 HOUR_MS = 3_600_000
 
 
-def stamped_ms(cluster: Engines, leader: str) -> int:
+def stamped_ms(cluster: GroupLab, leader: str) -> int:
     """Return the timestamp of a command that `leader` appends now."""
     cluster.put(leader, b"k", b"v")
     cluster.run()
@@ -20,7 +20,7 @@ def stamped_ms(cluster: Engines, leader: str) -> int:
 @variants.quick("-3600000")
 @pytest.mark.parametrize("leap_ms", [HOUR_MS, -HOUR_MS, 50 * 365 * 24 * HOUR_MS])
 def test_brief_clock_jump_does_not_affect_entry_timestamps(leap_ms: int) -> None:
-    cluster = Engines()
+    cluster = GroupLab()
     leader = cluster.elect()
     before = stamped_ms(cluster, leader)
 
@@ -36,8 +36,8 @@ def test_brief_clock_jump_does_not_affect_entry_timestamps(leap_ms: int) -> None
 @pytest.mark.long
 def test_timestamps_advance_when_leaders_clock_is_behind_the_log() -> None:
     """The previous leader started with a wrong clock, which can't be detected."""
-    wrong = Engines().elect()
-    cluster = Engines()
+    wrong = GroupLab().elect()
+    cluster = GroupLab()
     cluster.ahead_ms[wrong] = HOUR_MS
     assert cluster.elect() == wrong
     stamps, times = [stamped_ms(cluster, wrong)], [cluster.now_ms]

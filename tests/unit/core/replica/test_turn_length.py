@@ -2,9 +2,9 @@
 
 import pytest
 
-from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.groups.turn import Turn
 from aegis_replication._core.replica.spec import ReplicaLimits
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 
 
 class SlowHost:
@@ -28,13 +28,13 @@ class SlowHost:
 
 @pytest.mark.parametrize(("pass_ms", "passes"), [(0.1, 4), (6.0, 2), (25.0, 1)])
 def test_slow_apply_defers_remaining_entries_to_next_loop_iteration(pass_ms, passes):
-    cluster = Engines(["n1"], limits=ReplicaLimits(frame_commands=1, apply_commands=1))
-    engine = cluster.engines[cluster.elect()]
+    cluster = GroupLab(["n1"], limits=ReplicaLimits(frame_commands=1, apply_commands=1))
+    core = cluster.cores[cluster.elect()]
     for number in range(10):
         cluster.put("n1", b"k%d" % number, b"v")
-    host = SlowHost(engine.now_ms, pass_ms)
-    turn = Turn(engine, host)
-    turn.on_persisted(engine.take_effects().writes)
+    host = SlowHost(core.now_ms, pass_ms)
+    turn = Turn(core, host)
+    turn.on_persisted(core.take_effects().writes)
 
     turn.execute_effects()
 

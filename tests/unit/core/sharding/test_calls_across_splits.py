@@ -11,9 +11,9 @@ from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ChangeRefused, InvalidArgument, InvalidCommand, Settled, Unavailable
 from aegis_replication.state_machine.commands import Batch, DeleteRange, Increment
 from aegis_replication.transaction import DistributedTransaction, Read, Write
-from tests.support import engine_clients
+from tests.support import served_group_lab
 
-story = partial(engine_clients.story, strategy="range", auto_rebalance=False)
+story = partial(served_group_lab.story, strategy="range", auto_rebalance=False)
 
 LETTERS = [bytes([letter]) for letter in b"acegikmoqsuwy"]
 

@@ -21,19 +21,19 @@ from aegis_replication._core.sharding import manager, reconciliation
 from aegis_replication.shard import Site
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.reports import Report
-from tests.support.sharded_engines import SHARD, ShardedEngines
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab
 
 
 @pytest.fixture
 def cluster():
-    return ShardedEngines(1, replication_factor=1)
+    return ShardedGroupLab(1, replication_factor=1)
 
 
 @pytest.fixture
 def without_shards():
     """One node that leads the catalog, and lacks the settings to create the shards."""
-    with patch.object(ShardedEngines, "rest"):
-        cluster = ShardedEngines(1)
+    with patch.object(ShardedGroupLab, "rest"):
+        cluster = ShardedGroupLab(1)
     cluster.kill("n1")
     cluster.sharding = None
     cluster.start("n1")
@@ -54,7 +54,7 @@ def test_change_is_answered_only_after_its_revision_is_durable(cluster):
     assert number not in cluster.replies
 
     for answer in cluster.held:
-        cluster.engines["n1"].handle(answer)
+        cluster.cores["n1"].handle(answer)
     cluster.run()
 
     assert cluster.replies[number][0] == wire.OK
@@ -71,12 +71,12 @@ def test_request_beyond_the_limit_of_waiting_ones_is_refused(cluster, monkeypatc
 
 
 def test_only_describe_is_answered_while_a_due_revision_has_no_room():
-    cluster = ShardedEngines(2, replication_factor=1)
-    [follower] = cluster.engines.keys() - {cluster.leader()}
+    cluster = ShardedGroupLab(2, replication_factor=1)
+    [follower] = cluster.cores.keys() - {cluster.leader()}
     cluster.kill(follower)
     cluster.sites[follower] = Site(host="elsewhere")  # which the catalog has to record
     cluster.start(follower)
-    cluster.engines[follower].handle(DiskSpaceChanged(0, "the disk is full"))
+    cluster.cores[follower].handle(DiskSpaceChanged(0, "the disk is full"))
     cluster.pass_time(400)
 
     described, changed = submit(cluster, Describe()), submit(cluster, SetPolicy(auto_rebalance=False))
@@ -87,13 +87,13 @@ def test_only_describe_is_answered_while_a_due_revision_has_no_room():
 
 @pytest.mark.parametrize("is_revised", [False, True])
 def test_idle_manager_decides_early_only_if_a_node_reports_another_revision(is_revised):
-    cluster = ShardedEngines(2, replication_factor=1)
+    cluster = ShardedGroupLab(2, replication_factor=1)
     source, leader, _, report = next(each for each in reversed(cluster.sent) if type(each[3]) is Report)
     cluster.drops = lambda source, target, group, message: type(message) is Report
     submit(cluster, Describe())  # so that the next regular decision is a whole period away
     report = replace(report, revision=report.revision + is_revised, site=Site(host="elsewhere"))
 
-    cluster.engines[leader].handle(Received(source, 0, report))
+    cluster.cores[leader].handle(Received(source, 0, report))
     cluster.pass_time(100)
 
     assert (cluster.catalog.nodes[source].site == report.site) == is_revised
@@ -130,8 +130,8 @@ def test_removal_is_pending_while_a_revision_is_uncommitted(cluster):
 
 
 def test_drained_node_hands_over_the_catalog():
-    cluster = ShardedEngines(2, replication_factor=2)
-    [follower] = cluster.engines.keys() - {cluster.leader()}
+    cluster = ShardedGroupLab(2, replication_factor=2)
+    [follower] = cluster.cores.keys() - {cluster.leader()}
 
     submit(cluster, SetNodeState(cluster.leader(), "draining"))
     cluster.pass_time(400)
@@ -140,18 +140,18 @@ def test_drained_node_hands_over_the_catalog():
 
 
 def test_report_from_another_directory_of_a_member_is_ignored():
-    cluster = ShardedEngines(2, replication_factor=1)
+    cluster = ShardedGroupLab(2, replication_factor=1)
     source, leader, _, report = next(each for each in reversed(cluster.sent) if type(each[3]) is Report)
     report, before = replace(report, incarnation=report.incarnation + 1, site=Site(host="elsewhere")), cluster.catalog
 
-    cluster.engines[leader].handle(Received(source, 0, report))
+    cluster.cores[leader].handle(Received(source, 0, report))
     submit(cluster, Describe())
 
     assert cluster.catalog == before
 
 
 def test_preferred_leader_keeps_its_shard():
-    cluster = ShardedEngines(2, replication_factor=2)
+    cluster = ShardedGroupLab(2, replication_factor=2)
     leader = cluster.raft(cluster.leader(SHARD))
 
     assert not reconciliation.transfer_to_preferred_leader(leader, cluster.catalog)

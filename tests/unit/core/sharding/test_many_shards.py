@@ -3,12 +3,12 @@
 import pytest
 
 from aegis_replication._core.consensus.messages import AppendEntries
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 
 @pytest.mark.long
 def test_heartbeats_of_many_shards_are_infrequent_and_synchronized():
-    cluster, sent = ShardedEngines(shards=64), []
+    cluster, sent = ShardedGroupLab(shards=64), []
     cluster.pass_time(400)  # the first heartbeat of a new leader is off the grid
     cluster.drops = lambda *packet: sent.append((cluster.now_ms, *packet))
 
@@ -20,7 +20,7 @@ def test_heartbeats_of_many_shards_are_infrequent_and_synchronized():
 
 @pytest.mark.long
 def test_killed_leader_is_replaced_before_scaled_election_timeout():
-    cluster = ShardedEngines(shards=64)
+    cluster = ShardedGroupLab(shards=64)
     assert cluster.raft("n2").config.election_timeout_min_ms == 600
 
     cluster.kill("n1")
@@ -30,7 +30,7 @@ def test_killed_leader_is_replaced_before_scaled_election_timeout():
 
 
 def test_timeouts_shrink_when_more_nodes_share_the_shards():
-    cluster = ShardedEngines(shards=32, auto_rebalance=False)
+    cluster = ShardedGroupLab(shards=32, auto_rebalance=False)
     assert cluster.raft("n1").config.heartbeat_interval_ms == 100
 
     cluster.join("n4")

@@ -5,11 +5,11 @@ import pytest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetReplicationFactor
 from aegis_replication.shard import Site
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 
 def test_replication_factor_above_available_nodes_is_refused():
-    cluster = ShardedEngines(4)
+    cluster = ShardedGroupLab(4)
     cluster.kill("n4")
     cluster.pass_time(2000)
 
@@ -23,7 +23,7 @@ def test_replication_factor_above_available_nodes_is_refused():
 
 @pytest.mark.long
 def test_a_lower_factor_drops_unreachable_replicas_first():
-    cluster = ShardedEngines(5, replication_factor=5)
+    cluster = ShardedGroupLab(5, replication_factor=5)
     cluster.put(b"k", b"v")
     cluster.kill("n2")
     cluster.pass_time(2000)
@@ -37,7 +37,7 @@ def test_a_lower_factor_drops_unreachable_replicas_first():
 @pytest.mark.long
 def test_a_lower_factor_keeps_the_spread_over_zones_without_copying():
     sites = {f"n{number}": Site(zone=zone) for number, zone in enumerate("aaabc", 1)}
-    cluster = ShardedEngines(5, sites=sites, replication_factor=5)
+    cluster = ShardedGroupLab(5, sites=sites, replication_factor=5)
 
     cluster.manage(SetReplicationFactor(3))
     cluster.rest()

@@ -7,7 +7,7 @@ from aegis_replication._core.transactions.commands import Commit, Decide, Prepar
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Batch, Put
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 SESSION, PART = b"s" * 16, Batch((Put(b"z", b""),))
 
@@ -15,7 +15,7 @@ SESSION, PART = b"s" * 16, Batch((Put(b"z", b""),))
 @pytest.fixture(scope="module")
 def refusal_of():
     """A function that judges a command with sequence 1 for shard 3, which holds the keys from m on."""
-    cluster = ShardedEngines(1, strategy="range", replication_factor=1)
+    cluster = ShardedGroupLab(1, strategy="range", replication_factor=1)
     cluster.split(b"m")
     catalog = cluster.catalog
     return lambda body: refusal_reason(SessionCommand(SESSION, 1, 1, body), catalog.placements[3].shard, catalog)

@@ -5,12 +5,12 @@ from zlib import crc32
 import msgspec
 import pytest
 
-from aegis_replication._core.engine import backups
+from aegis_replication._core.groups import backups
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.shard.backups import PAUSE_MS, Find, Pause, Read, Release, Resume
-from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab, put_body
 
 
 def ask(cluster, request, node="n1"):
@@ -20,7 +20,7 @@ def ask(cluster, request, node="n1"):
 @pytest.fixture
 def paused():
     """A cluster in which n1 has paused the shard for backup 1."""
-    cluster = ShardedEngines(4, auto_rebalance=False)
+    cluster = ShardedGroupLab(4, auto_rebalance=False)
     cluster.put(b"key", b"before")
     assert ask(cluster, Pause(1, (SHARD,)))[0] == wire.OK
     return cluster
@@ -59,7 +59,7 @@ def test_partitioned_leader_does_not_confirm_backup(paused):
 @pytest.mark.long
 def test_frozen_state_stays_readable_after_writes_split_and_move(paused, monkeypatch):
     monkeypatch.setattr(backups, "CHUNK_BYTES", 5)
-    pieces = list(paused.engines["n1"].replicas[SHARD].machine.freeze())
+    pieces = list(paused.cores["n1"].replicas[SHARD].machine.freeze())
     ask(paused, Resume(1))
     paused.put(b"key", b"after")
     paused.manage(SplitShard(SHARD, generation=1, at=b"key"))
@@ -89,7 +89,7 @@ def test_concurrent_backups_are_limited_and_idle_ones_expire(paused, monkeypatch
     ask(paused, Find(2))
     paused.pass_time(600)
 
-    assert list(paused.engines["n1"].backups.running) == [2]
+    assert list(paused.cores["n1"].backups.running) == [2]
 
 
 def test_out_of_order_or_malformed_backup_requests_are_refused(paused):
@@ -97,16 +97,16 @@ def test_out_of_order_or_malformed_backup_requests_are_refused(paused):
 
     assert {ask(paused, request)[0] for request in misplaced} == {wire.DROPPED}
     assert {ask(paused, request)[0] for request in ("text", Pause(2, (SHARD,), 10**9))} == {wire.INVALID}
-    assert paused.engines["n1"].replicas[SHARD].commands.pauses == 1
+    assert paused.cores["n1"].replicas[SHARD].commands.pauses == 1
 
 
 @pytest.fixture
 def stuck():
     """A cluster in which n1 has frozen the shard for backup 1, and holds a write that no follower has room for."""
-    cluster = ShardedEngines(auto_rebalance=False)
+    cluster = ShardedGroupLab(auto_rebalance=False)
     cluster.put(b"key", b"before")
     for name in ("n2", "n3"):
-        cluster.engines[name].handle(DiskSpaceChanged(0, "the disk is full"))
+        cluster.cores[name].handle(DiskSpaceChanged(0, "the disk is full"))
     cluster.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"stuck"))
     assert ask(cluster, Pause(1, (SHARD,)))[0] == wire.OK
     return cluster
@@ -122,7 +122,7 @@ def test_backup_does_not_depend_on_a_write_that_no_majority_has_room_for(stuck):
 @pytest.mark.long
 def test_write_that_commits_after_the_freezing_invalidates_backup(stuck):
     for name in ("n2", "n3"):
-        stuck.engines[name].handle(DiskSpaceChanged(None, ""))
+        stuck.cores[name].handle(DiskSpaceChanged(None, ""))
     stuck.pass_time(1500)
 
     assert stuck.get(b"key") == b"stuck"

@@ -3,12 +3,12 @@
 import pytest
 
 from aegis_replication._core.protocol import wire
-from tests.support.sharded_engines import ShardedEngines, put_body
+from tests.support.sharded_group_lab import ShardedGroupLab, put_body
 
 
 @pytest.fixture
 def cluster():
-    return ShardedEngines(1, 4, replication_factor=1)
+    return ShardedGroupLab(1, 4, replication_factor=1)
 
 
 def put_at_once(cluster, count, value=b"v", prefix=b""):
@@ -29,7 +29,7 @@ def test_busy_node_batches_small_commands_into_one_entry_per_shard(cluster):
     cluster.writes.clear()
 
     assert [put_at_once(cluster, 10) for _ in range(3)] == [0, 0, 0]
-    assert cluster.engines["n1"].deadline_ms <= cluster.now_ms + 10
+    assert cluster.cores["n1"].deadline_ms <= cluster.now_ms + 10
     cluster.pass_time(10, step_ms=10)
 
     counts = [entry.count for _, write in cluster.writes for entry in write.entries]
@@ -48,7 +48,7 @@ def test_loop_iteration_skips_idle_shards(cluster):
 
     put_at_once(cluster, 1)
 
-    touched = [group for group, each in cluster.engines["n1"].replicas.items() if each.now_ms == cluster.now_ms]
+    touched = [group for group, each in cluster.cores["n1"].replicas.items() if each.now_ms == cluster.now_ms]
     assert touched == [0, cluster.shard_of(b"0")]
 
 

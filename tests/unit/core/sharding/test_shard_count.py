@@ -5,16 +5,16 @@ from msgspec.structs import replace
 
 from aegis_replication._core.sharding import splits
 from aegis_replication.partition.ranges import even_ranges
-from tests.support.sharded_engines import ShardedEngines
+from tests.support.sharded_group_lab import ShardedGroupLab
 
 KEYS = [b"key %d" % number for number in range(12)]
 
 
 def want_shards(cluster, count):
     """Commit a catalog whose `shard_count` is `count`, as the first catalog of a converted cluster has."""
-    engine, catalog = cluster.engines[cluster.leader()], cluster.catalog
-    engine._replica(0)
-    engine.manager._revise(replace(catalog, sharding=replace(catalog.sharding, shard_count=count)), engine._effects)
+    core, catalog = cluster.cores[cluster.leader()], cluster.catalog
+    core._replica(0)
+    core.manager._revise(replace(catalog, sharding=replace(catalog.sharding, shard_count=count)), core._effects)
     cluster.run()
 
 
@@ -25,7 +25,7 @@ def starts(cluster):
 @pytest.mark.long
 @pytest.mark.parametrize("keys", [KEYS, []], ids=["filled", "empty"])
 def test_hash_shards_get_the_boundaries_of_a_new_cluster(keys):
-    cluster = ShardedEngines(4, split_bytes=0)
+    cluster = ShardedGroupLab(4, split_bytes=0)
     for key in keys:
         cluster.put(key, key)
 
@@ -40,7 +40,7 @@ def test_hash_shards_get_the_boundaries_of_a_new_cluster(keys):
 
 @pytest.mark.long
 def test_next_catalog_leader_completes_the_splits():
-    cluster = ShardedEngines(3)
+    cluster = ShardedGroupLab(3)
     want_shards(cluster, 4)
     cluster.until(lambda: cluster.catalog.splits)
 
@@ -51,7 +51,7 @@ def test_next_catalog_leader_completes_the_splits():
 
 
 def test_range_sharding_ignores_the_shard_count():
-    cluster = ShardedEngines(1, 16, strategy="range", replication_factor=1)
+    cluster = ShardedGroupLab(1, 16, strategy="range", replication_factor=1)
     for key in KEYS:
         cluster.put(key, key)
 
@@ -62,7 +62,7 @@ def test_range_sharding_ignores_the_shard_count():
 
 @pytest.mark.long
 def test_the_largest_shard_count_is_reached_with_bounded_concurrency():
-    cluster, ordered = ShardedEngines(1, replication_factor=1), []
+    cluster, ordered = ShardedGroupLab(1, replication_factor=1), []
 
     def is_complete():
         ordered.append(sum(each.split is not None for each in cluster.catalog.placements.values()))

@@ -12,13 +12,13 @@ from aegis_replication._core.protocol.management import MoveReplica, encode_mana
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import Received
 from aegis_replication.shard.reports import Report
-from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab, put_body
 
 
 @pytest.fixture
 def cluster():
     """Five nodes and one shard, on n1, n2 and n3. n5 leads the catalog."""
-    cluster = ShardedEngines(5, auto_rebalance=False)
+    cluster = ShardedGroupLab(5, auto_rebalance=False)
     cluster.admin(Transfer("n5"))
     cluster.put(b"key", b"first")
     return cluster
@@ -48,12 +48,12 @@ def test_peer_admission_uses_cluster_membership_not_shard_membership(cluster):
         cluster.raft(cluster.leader(SHARD)).transfer()
         cluster.run()
     cluster.move("n3", "n4")
-    engine = cluster.engines["n1"]
-    newest = engine.home.raft.configurations.newest
+    core = cluster.cores["n1"]
+    newest = core.home.raft.configurations.newest
 
-    assert cluster.raft("n1").configurations.newest > newest == engine.peer_info.configuration
-    assert engine.peer_refusal("n5", cluster.engines["n5"].peer_info) is None
-    assert "not a member" in engine.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
+    assert cluster.raft("n1").configurations.newest > newest == core.peer_info.configuration
+    assert core.peer_refusal("n5", cluster.cores["n5"].peer_info) is None
+    assert "not a member" in core.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
 
 
 @pytest.mark.long
@@ -61,13 +61,13 @@ def test_stale_catalog_does_not_bootstrap_moved_shard_again(cluster):
     """The node can't save the catalog. If it deleted its replica, it would restart as a holder without a replica."""
     cluster.holds = lambda name, request: name == "n3" and isinstance(request, SaveSnapshot)
     cluster.move("n3", "n4")
-    revision = cluster.engines["n3"].catalog.revision
+    revision = cluster.cores["n3"].catalog.revision
 
     cluster.kill("n3")
     cluster.holds = lambda name, request: False
     cluster.start("n3")
 
-    assert cluster.engines["n3"].catalog.revision == revision
+    assert cluster.cores["n3"].catalog.revision == revision
     assert cluster.raft("n3").log.last_index > 1
     cluster.until(lambda: "n3" not in cluster.holders())
     cluster.kill("n3")
@@ -102,7 +102,7 @@ def test_a_wiped_node_votes_in_no_shard(cluster, monkeypatch):
     cluster.join("n3", voter=False)
     cluster.pass_time(1500)
 
-    assert cluster.engines["n3"].catalog.held_by("n3") == [SHARD], "the old catalog names it"
+    assert cluster.cores["n3"].catalog.held_by("n3") == [SHARD], "the old catalog names it"
     assert cluster.leader(SHARD) is None
     monkeypatch.undo()
     cluster.heal()
@@ -151,7 +151,7 @@ def test_late_ack_from_deleted_replica_is_ignored(cluster):
     for _ in range(4):
         ask_to_move(cluster, "n4", "n3")
         cluster.pass_time(500)
-    cluster.engines["n1"].handle(Received("n3", SHARD, late))
+    cluster.cores["n1"].handle(Received("n3", SHARD, late))
 
     assert not raft.current_role.replication.matches.get("n3")
     cluster.heal()
@@ -200,7 +200,7 @@ def test_late_disk_completions_for_deleted_replica_are_ignored(cluster):
 
     cluster.holds = lambda name, answer: False
     for answer in cluster.held:
-        cluster.engines["n3"].handle(answer)
+        cluster.cores["n3"].handle(answer)
     cluster.move("n4", "n3")
 
     assert len(cluster.held) > 1

@@ -13,17 +13,17 @@ from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import decisions, reconciliation
 from aegis_replication.shard.backups import Pause
 from tests.support import variants
-from tests.support.sharded_engines import SHARD, ShardedEngines
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab
 
 
 def fill_disk(cluster, name, free_bytes=1_000_000):
-    cluster.engines[name].handle(DiskSpaceChanged(free_bytes, "the disk is full"))
+    cluster.cores[name].handle(DiskSpaceChanged(free_bytes, "the disk is full"))
     cluster.pass_time(400)
 
 
 @pytest.mark.long
 def test_wiped_node_cannot_replace_learner_holding_only_replica():
-    cluster = ShardedEngines(1, replication_factor=1)
+    cluster = ShardedGroupLab(1, replication_factor=1)
     cluster.put(b"key", b"value")
     cluster.join("n2", voter=False)
     cluster.rest()
@@ -44,7 +44,7 @@ def test_wiped_node_cannot_replace_learner_holding_only_replica():
 
 @pytest.mark.long
 def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.kill("n1")
     cluster.until(lambda: cluster.leader(SHARD))
     name = cluster.leader(SHARD)
@@ -57,7 +57,7 @@ def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
 @variants.quick("True")
 @pytest.mark.parametrize("has_stopped", [False, True])
 def test_leadership_returns_to_the_preferred_leader_unless_it_has_just_stopped(has_stopped):
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.raft("n1").transfer("n2")
     with patch.object(reconciliation, "transfer_to_preferred_leader", return_value=False):
         cluster.pass_time(400)
@@ -71,7 +71,7 @@ def test_leadership_returns_to_the_preferred_leader_unless_it_has_just_stopped(h
 
 @pytest.mark.long
 def test_draining_node_receives_no_unreplicated_shard():
-    cluster = ShardedEngines(3, 2, replication_factor=1)
+    cluster = ShardedGroupLab(3, 2, replication_factor=1)
     cluster.manage(SetNodeState("n3", "draining"))
 
     cluster.manage(SetNodeState("n2", "leaving"))
@@ -82,7 +82,7 @@ def test_draining_node_receives_no_unreplicated_shard():
 
 @pytest.mark.long
 def test_node_with_full_disk_is_not_made_leader():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.admin(Transfer("n3"))
     fill_disk(cluster, "n1")
 
@@ -95,7 +95,7 @@ def test_node_with_full_disk_is_not_made_leader():
 
 @pytest.mark.long
 def test_move_to_node_whose_disk_fills_can_be_reversed():
-    cluster = ShardedEngines(4)
+    cluster = ShardedGroupLab(4)
     cluster.cut("n4", SHARD)
     cluster.manage(MoveReplica(SHARD, "n3", "n4"))
     fill_disk(cluster, "n4")
@@ -107,7 +107,7 @@ def test_move_to_node_whose_disk_fills_can_be_reversed():
 
 @pytest.mark.long
 def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
-    cluster = ShardedEngines(4)
+    cluster = ShardedGroupLab(4)
     fill_disk(cluster, "n3", free_bytes=0)
 
     cluster.manage(SetNodeState("n3", "leaving"))
@@ -117,7 +117,7 @@ def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
 
 @pytest.mark.long
 def test_learner_with_free_disk_space_replaces_removed_voter():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     for name in ("n4", "n5"):
         cluster.join(name, voter=False)
     cluster.rest()
@@ -130,7 +130,7 @@ def test_learner_with_free_disk_space_replaces_removed_voter():
 
 @pytest.mark.long
 def test_an_idle_manager_makes_no_plans(monkeypatch):
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     monkeypatch.delattr(decisions, "plan")
 
     cluster.pass_time(1000)
@@ -139,7 +139,7 @@ def test_an_idle_manager_makes_no_plans(monkeypatch):
 
 
 def test_replacing_two_replicas_of_one_shard_at_once_is_refused():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     assert cluster.admin(Replace("n2", "n4"))[0] == wire.OK
 
     assert "shard 2 (on n1, n2, n3) would have no majority" in str(cluster.admin(Replace("n3", "n5")))
@@ -147,7 +147,7 @@ def test_replacing_two_replicas_of_one_shard_at_once_is_refused():
 
 @pytest.mark.long
 def test_leadership_stabilizes_when_all_voters_have_full_disks():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     cluster.cut("n1", SHARD)
     for name in ("n3", "n2"):
         fill_disk(cluster, name)
@@ -167,11 +167,11 @@ def test_leadership_stabilizes_when_all_voters_have_full_disks():
     ids=["backup", "shard map"],
 )
 def test_request_is_served_while_no_majority_has_room_for_a_revision(kind, body):
-    cluster = ShardedEngines(shards=3)
+    cluster = ShardedGroupLab(shards=3)
     cluster.rest()
 
     for name in ("n2", "n3"):
-        cluster.engines[name].handle(DiskSpaceChanged(0, "the disk is full"))
+        cluster.cores[name].handle(DiskSpaceChanged(0, "the disk is full"))
     cluster.pass_time(1500)  # n1 takes over their shards, which the catalog would record
 
     assert cluster.ask("n1", kind, 0, body)[0] == wire.OK
@@ -179,7 +179,7 @@ def test_request_is_served_while_no_majority_has_room_for_a_revision(kind, body)
 
 @pytest.mark.long
 def test_drain_is_pending_until_a_majority_has_room_for_it():
-    cluster = ShardedEngines()
+    cluster = ShardedGroupLab()
     for name in ("n2", "n3"):
         fill_disk(cluster, name, free_bytes=100)
 
@@ -192,11 +192,11 @@ def test_drain_is_pending_until_a_majority_has_room_for_it():
 
 
 def test_shard_adopts_the_lease_setting_while_its_move_waits():
-    cluster = ShardedEngines(1, replication_factor=1)
+    cluster = ShardedGroupLab(1, replication_factor=1)
     cluster.join("n2", voter=False)
     cluster.rest()
 
-    with patch.object(cluster.engines["n1"].replicas[SHARD], "may_move_to", return_value=False):
+    with patch.object(cluster.cores["n1"].replicas[SHARD], "may_move_to", return_value=False):
         cluster.manage(MoveReplica(SHARD, "n1", "n2"))
         cluster.admin(SetLease(True))
         cluster.pass_time(1000)

@@ -15,13 +15,13 @@ from aegis_replication.log import FORMAT_HIGHEST, FORMAT_PREVIOUS
 from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
 from tests.support import variants
-from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab, put_body
 
 NEW = 3
 
 
 def filled(nodes=3, **settings):
-    cluster = ShardedEngines(nodes, strategy="range", auto_rebalance=False, **settings)
+    cluster = ShardedGroupLab(nodes, strategy="range", auto_rebalance=False, **settings)
     cluster.put(b"a", b"left")
     cluster.put(b"z", b"right")
     return cluster
@@ -48,16 +48,16 @@ def order_unsaved(cluster):
 
 
 def state(cluster, name, shard=SHARD):
-    return cluster.engines[name].replicas[shard].state
+    return cluster.cores[name].replicas[shard].state
 
 
 def compact(cluster, *names):
     """Make the first shard take a snapshot and compact its log."""
     for name in names:
-        engine = cluster.engines[name]
-        replica = engine._replica(SHARD)
+        core = cluster.cores[name]
+        replica = core._replica(SHARD)
         replica.raft.set_config(replica.raft.config.replace(trailing_entries=0))
-        replica.snapshot_flow.save(engine._effects)
+        replica.snapshot_flow.save(core._effects)
     cluster.run()
 
 
@@ -71,7 +71,7 @@ def assert_is_split(cluster):
     cluster.rest()
     assert (cluster.get(b"a"), cluster.get(b"z"), cluster.shard_of(b"z")) == (b"left", b"right", NEW)
     for shard in (SHARD, NEW):
-        replicas = [cluster.engines[name].replicas[shard] for name in cluster.holders(shard)]
+        replicas = [cluster.cores[name].replicas[shard] for name in cluster.holders(shard)]
         assert len({replica.machine.digest() for replica in replicas}) == 1
         assert {(len(replica.state), replica.state.split_off) for replica in replicas} == {(1, None)}
 
@@ -183,8 +183,8 @@ def test_failed_first_snapshot_of_new_shard_is_retried():
     order_unsaved(cluster)
 
     assert [request.is_urgent for request in cluster.held] == [True] * 3
-    for engine in cluster.engines.values():
-        engine.handle(SnapshotFailed(NEW))
+    for core in cluster.cores.values():
+        core.handle(SnapshotFailed(NEW))
 
     assert_is_split(cluster)
 
@@ -195,7 +195,7 @@ def test_moved_keys_are_purged_even_if_a_snapshot_was_in_progress():
     compact(cluster, "n1")
     cluster.split(b"m")
 
-    cluster.engines["n1"].handle(SnapshotSaved(SHARD, cluster.held.pop().meta, 100))
+    cluster.cores["n1"].handle(SnapshotSaved(SHARD, cluster.held.pop().meta, 100))
     cluster.pass_time(100)
 
     assert [b"right" in b"".join(request.pieces) for request in cluster.held] == [False]
@@ -213,7 +213,7 @@ def test_replayed_split_does_not_recreate_moved_shard():
 
     cluster.drops = lambda source, target, group, message: (target, group) == ("n3", 0)
     restart(cluster, "n3")
-    cluster.engines["n3"].handle(Received(cluster.leader(), 0, heartbeat(cluster, committed=replayed)))
+    cluster.cores["n3"].handle(Received(cluster.leader(), 0, heartbeat(cluster, committed=replayed)))
     cluster.pass_time(700)
 
     assert state(cluster, "n3").generation == 2
@@ -292,7 +292,7 @@ def test_node_wiped_during_split_receives_both_shards():
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
-    cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=0)
+    cluster = ShardedGroupLab(1, strategy=strategy, replication_factor=1, split_bytes=0)
     keys = [b"{%02d}%d" % (tag, number) for tag in range(16) for number in range(2)]
     for key in keys:
         cluster.put(key, key * 19)
@@ -308,7 +308,7 @@ def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
 @variants.quick("range-keys0")
 @pytest.mark.parametrize(("strategy", "keys"), [("range", [b"large"]), ("hash", [b"{tag}1", b"{tag}2"])])
 def test_oversized_shard_without_split_point_stays_unsplit(strategy, keys):
-    cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=1024)
+    cluster = ShardedGroupLab(1, strategy=strategy, replication_factor=1, split_bytes=1024)
     for key in keys:
         cluster.put(key, bytes(5000))
 
@@ -364,10 +364,10 @@ def test_invalid_or_repeated_split_request_changes_nothing(monkeypatch):
 
 @pytest.mark.long
 def test_last_change_says_that_a_shard_without_a_split_point_did_not_split():
-    cluster = ShardedEngines(3, strategy="range", auto_rebalance=False)
+    cluster = ShardedGroupLab(3, strategy="range", auto_rebalance=False)
     cluster.put(b"a", b"the only key")
 
     assert cluster.manage(SplitShard(SHARD, 1))[0] == wire.OK
     cluster.rest()
 
-    assert cluster.engines["n1"].catalog.placements[SHARD].why == "didn't split: no key divides it"
+    assert cluster.cores["n1"].catalog.placements[SHARD].why == "didn't split: no key divides it"

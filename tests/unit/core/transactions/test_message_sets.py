@@ -8,9 +8,9 @@ import pytest
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
+from aegis_replication._core.keys.shards.factory import shard_machine
+from aegis_replication._core.keys.shards.merge_machine import Decline, Freeze, Stage, TakeOver
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Defer, Prepare, transaction_id
 from aegis_replication._core.transactions.intents import Intent, Intents

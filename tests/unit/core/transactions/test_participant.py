@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.transactions import participant
 from aegis_replication._core.transactions.commands import Commit, Decide, Forget, Prepare, Resolve, Vote, transaction_id
 from aegis_replication._core.transactions.intents import Intents

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.lock_waits import LockWaits, decode_command
 from aegis_replication.log import Kind, make_entry

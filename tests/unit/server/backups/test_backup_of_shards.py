@@ -222,7 +222,7 @@ def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
             await taking
 
             assert told.count(told[0]) > 1
-            assert not any(node.engine.backups.running for node in cluster.nodes.values())
+            assert not any(node.groups.backups.running for node in cluster.nodes.values())
 
     run(main())
 
@@ -262,7 +262,7 @@ def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_p
             await fill(db := cluster.client())
             await db.backup(tmp_path / "b", timeout=20)
 
-    monkeypatch.setattr("aegis_replication._core.engine.backups.KEPT_MS", 300)
+    monkeypatch.setattr("aegis_replication._core.groups.backups.KEPT_MS", 300)
     monkeypatch.setattr("aegis_replication._client.admin.frozen_copy._KEEPALIVE_SECONDS", 0.05)
     delay_requests(monkeypatch, Read, 0.2)
 

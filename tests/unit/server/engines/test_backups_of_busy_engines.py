@@ -21,11 +21,11 @@ class Unnoticed(dict):
 
 async def back_up_during_a_command(db, node, controls, path):
     """Return the replica, the held command and the backup, once the backup's pause is over."""
-    controls.held, replica = {(node.id, "add")}, node.replica(max(node.engine.replicas))
+    controls.held, replica = {(node.id, "add")}, node.replica(max(node.groups.replicas))
     slow = asyncio.ensure_future(db.call(Add(), key="a"))
     await until(lambda: controls.calls["add"])
     backup = asyncio.ensure_future(db.backup(path))
-    await until(lambda: any(each.waiting_reads for each in node.engine.backups.running.values()))
+    await until(lambda: any(each.waiting_reads for each in node.groups.backups.running.values()))
     return replica, slow, backup
 
 
@@ -36,7 +36,7 @@ async def test_a_backup_of_a_lagging_engine_is_exact_at_its_index(kind, shards, 
     async with cluster_of(kind, controls := Controls(), 1, shards=shards) as cluster:
         db, node = cluster.client(), cluster.nodes["n1"]
         await db.call(Add(), key="a")  # the first call takes two entries
-        controls.held, replica = {"add"}, node.replica(max(node.engine.replicas))
+        controls.held, replica = {"add"}, node.replica(max(node.groups.replicas))
         calls, log = [], replica.raft.log
         replica.commands._proposed_entries = Unnoticed()
 
@@ -48,7 +48,7 @@ async def test_a_backup_of_a_lagging_engine_is_exact_at_its_index(kind, shards, 
         await commit_one()
         await commit_one()
         backup = asyncio.ensure_future(db.backup(tmp_path / "backup"))
-        await until(lambda: any(each.waiting_reads for each in node.engine.backups.running.values()))
+        await until(lambda: any(each.waiting_reads for each in node.groups.backups.running.values()))
         await commit_one()
         controls.released.set()
         await asyncio.gather(backup, *calls)

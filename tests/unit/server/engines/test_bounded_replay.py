@@ -5,7 +5,7 @@ import pytest
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._server.runtime import machine_threads
-from tests.support.engines import GROUP, Engines
+from tests.support.group_lab import GROUP, GroupLab
 from tests.support.storage_engines import Controls, Count, SqliteTally, Tally
 from tests.support.tally_clusters import add, cluster_of, until
 
@@ -28,7 +28,7 @@ async def test_thirty_seconds_of_commands_bring_a_snapshot(kind, monkeypatch):
 
 @pytest.mark.parametrize("has_failed", [False, True])
 def test_commands_must_take_ten_times_as_long_as_the_last_snapshot(has_failed):
-    engines = Engines(["n1"])
+    engines = GroupLab(["n1"])
     replica = engines.replica(engines.elect())
     snapshots = replica.snapshots
     snapshots.save(replica.commands.parts, replica.applied, Effects())

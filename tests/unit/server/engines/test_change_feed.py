@@ -136,9 +136,8 @@ def test_pruned_half_has_the_size_of_its_own_links_and_changes(replica, monkeypa
     monkeypatch.setattr(feed, "PAGE_ROWS", 3)
 
     prune_upper_half(replica)
-    replica.engine.configure = lambda db: db.create_function("random", 0, int)  # so that the sample has every row
 
-    assert [name for name, _ in replica.engine.sizes()] == [*"abab"]
+    assert [name.decode() for name, _ in replica.engine.sizes()] == [*"abab"]
 
 
 def test_pruning_leaves_the_next_number_unchanged(replica):

@@ -106,7 +106,8 @@ class FailingForOneItem(Segments):
         return super().load(command)
 
 
-class LoopingOnSQLite(SQLiteEngine, Splittable):
+class LoopingOnSQLite(SQLiteEngine):
+    shard_by = {"names": "name"}  # noqa: RUF012
     kind, schema = "names", "create table names (name text primary key)"
 
     @handles(Load)
@@ -116,10 +117,6 @@ class LoopingOnSQLite(SQLiteEngine, Splittable):
     @handles(Has)
     def has(self, query):
         return bool(self.db.execute("select 1 from names where name = ?", [query.name]).fetchone())
-
-    def prune(self, after):
-        rows = self.db.execute("select name from names").fetchall()
-        self.db.executemany("delete from names where name = ?", [row for row in rows if not self.replica.owns(*row)])
 
 
 @pytest.mark.parametrize("engine", [Segments, LoopingOnSQLite])

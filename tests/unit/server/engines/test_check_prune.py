@@ -5,7 +5,7 @@ import time
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.storage_engines.declarations import checked_handlers
+from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._tools.engine_check import rules, splits
 from aegis_replication.storage_engine import Splittable, StorageEngine, handles
 from aegis_replication.testing import check_machine

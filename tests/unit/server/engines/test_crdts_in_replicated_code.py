@@ -5,7 +5,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.determinism import run_replicated
-from aegis_replication._core.services.machines import machine_for
+from aegis_replication._core.assembly.machines import machine_for
 from aegis_replication._server.machines import make_machine
 from aegis_replication.crdt import GCounter, LWWRegister, ORMap, Text
 from aegis_replication.log import Kind, make_entry

@@ -1,6 +1,5 @@
-"""Since Python 3.14, an annotation that isn't needed may use a name that only type checkers import."""
+"""An annotation that isn't needed may use a name that only type checkers import."""
 
-import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypedDict  # noqa: TID251
 
@@ -15,8 +14,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_replication import ReplicaInfo
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at their definition")
 
 
 async def test_an_engine_and_its_factory_start():

@@ -7,8 +7,8 @@ import traceback
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication._server.node.metrics import node_metrics
-from aegis_replication._server.storage_engines.directories import EngineDirectories
 from aegis_replication.storage.directory import FAILED_COMMAND_NAME, has_replica_files
 from tests.support.dry_run_engines import TOO_LARGE, Numbers, Put, Unguarded
 from tests.support.storage_engines import Controls

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from aegis_replication._core.engines.periodic import PeriodicCommands
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
-from aegis_replication._core.services.storage_engines.periodic import PeriodicCommands
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._threaded import PeriodicCommand
 from aegis_replication.storage_engine import Command, handles
 from aegis_replication.testing import check_machine
-from tests.support.engines import Engines
+from tests.support.group_lab import GroupLab
 from tests.support.storage_engines import Add, Controls, Count, SqliteTally, Tally
 from tests.support.tally_clusters import cluster_of, until
 
@@ -31,8 +31,8 @@ class Leader:
     """A replica with one command every minute, whose time and replies the test controls."""
 
     def __init__(self):
-        self.engines = Engines(["n1"])
-        real = self.engines.replica(self.engines.elect())
+        self.cores = GroupLab(["n1"])
+        real = self.cores.replica(self.cores.elect())
         self.raft, self.group, self.applied, self.now_ms, self.callers = real.raft, real.group, real.applied, 0, []
         threaded = SimpleNamespace(periodic=[PeriodicCommand("Sweep", b"", 60_000)])
         self.commands = SimpleNamespace(parts=SimpleNamespace(threaded=threaded))

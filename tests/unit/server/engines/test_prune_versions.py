@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._core.sharding.engine_shard import EndPruning, Prune
-from aegis_replication._core.sharding.engine_splitter import EngineSplitter
+from aegis_replication._core.engines.shards.machine import EndPruning, Prune
+from aegis_replication._core.engines.shards.splitter import EngineSplitter
 from aegis_replication._core.sharding.shard_machine import Release, Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.engine_steps import encode_for_log
-from aegis_replication._server.storage_engines.adapter import engine_machine
+from aegis_replication._server.engines.adapter import engine_machine
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.log import FORMAT_ENGINE_SPLITS, FORMAT_PRUNING_END, EntryId, Kind, make_entry
 from aegis_replication.state_machine.base import SessionCommand

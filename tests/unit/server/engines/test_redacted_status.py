@@ -35,7 +35,7 @@ async def secured(kind=Tally, size=1, **options):
         db = cluster.client(token=await cluster.client().add_user("root", "admin"))
         tokens = {await db.add_user("reader", "read"): True, await db.add_user("monitor"): False}
         tokens[await db.add_user("shop", "admin", prefix="shop/")] = False
-        yield SimpleNamespace(cluster=cluster, node=cluster.nodes["n1"], db=db, tokens=tokens, broken=controls.broken)
+        yield SimpleNamespace(cluster=cluster, node=cluster.nodes["n1"], db=db, tokens=tokens, **vars(controls))
 
 
 async def check_pages(setup, *paths):
@@ -79,7 +79,8 @@ async def test_failed_factory_is_redacted():
     async with secured(factory, shards=1) as setup:
         await add(setup.db, 1, key="a")
         await setup.cluster.stop("n1")
-        setup.broken.add("call 3")  # each start makes one engine to inspect, and then that of the shard
+        # A restart makes one engine to inspect, and then that of the shard.
+        setup.broken.add(f"call {setup.calls['factory'] + 1}")
         setup.node = await setup.cluster.start("n1")
 
         await check_status(setup)
@@ -146,7 +147,7 @@ async def test_page_redacts_the_status_that_it_fetches_with_the_rights_of_its_no
     monkeypatch.setattr(NodeLinks, "ask", ask)
     async with secured() as setup:
         setup.node.replica().commands.tasks.not_compared = error_text(ValueError(MESSAGE))
-        setup.node.engine.addresses.update(n1="n1:1", n2="n2:1")
+        setup.node.groups.addresses.update(n1="n1:1", n2="n2:1")
 
         await check_pages(setup, "/ui/state")
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from aegis_replication._core.sharding.engine_shard import Inheritance, Range
+from aegis_replication._core.engines.shards.machine import Inheritance, Range
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.engine_steps import encode_for_log
-from aegis_replication._server.storage_engines.adapter import engine_machine
+from aegis_replication._server.engines.adapter import engine_machine
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.log import EntryId, Kind, make_entry
 from aegis_replication.state_machine.base import SessionCommand

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._server.storage_engines.size_samples import RUN_KEYS, sample_sizes
+from aegis_replication._server.engines.size_samples import RUN_KEYS, sample_sizes
 
 FIRST_RUN = [("first", 1)] * RUN_KEYS
 

@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.node import abandoned_engines, slow_tasks, stall_timer
+from aegis_replication._server.engines import abandoned, slow_tasks
+from aegis_replication._server.node import stall_timer
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.runtime import machine_threads
+from tests.support import sqlite_clusters
 from tests.support.storage_engines import Add, Controls, Count, SqliteTally, Tally
 
 long = pytest.mark.long
@@ -85,6 +87,15 @@ async def test_metrics_show_the_lag_and_each_handler_and_checkpoint(controls, tm
         call.cancel()
 
 
+async def test_metrics_count_each_handler_of_an_sqlite_engine_once():
+    async with sqlite_clusters.running() as (cluster, db):
+        await asyncio.gather(*(db.call(sqlite_clusters.command("select 1")) for _ in range(9)))
+
+        values = {(each.name, *each.labels): each.value for each in node_metrics(cluster.nodes["n1"])}
+
+        assert values["aegis_engine_duration_seconds", "1", "command"].count == 9
+
+
 @pytest.mark.parametrize(("shards", "group"), [(None, 1), pytest.param(1, 2, marks=long)])
 async def test_a_stuck_leader_hands_over_to_a_replica_that_has_applied_more(shards, group, controls, monkeypatch):
     monkeypatch.setattr(slow_tasks, "STUCK_SECONDS", 0.05)
@@ -131,7 +142,7 @@ async def test_a_stop_gives_up_on_a_stuck_method_but_keeps_its_files(has_directo
             await cluster.start("n1")
         assert controls.calls["close"] == closes
         controls.released.set()
-        await until(lambda: not abandoned_engines._in_use)
+        await until(lambda: not abandoned._in_use)
         assert controls.calls["close"] == closes + 1
         await cluster.start("n1")
         assert await db.query(Count()) == 2

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.node import slow_tasks
+from aegis_replication._server.engines import slow_tasks
 from aegis_replication._server.runtime import machine_threads
 from aegis_replication.state_machine.base import CommandMachine
 from tests.support.storage_engines import Add, Controls, Count, SqliteTally, Tally
@@ -131,7 +131,7 @@ async def test_stop_does_not_wait_for_a_halted_replica(tmp_path):
         await add(db := cluster.client(), 1, key="a")
         controls.broken = {"add"}
         call = asyncio.ensure_future(db.call(Add(), key="a"))
-        await until(lambda: any(each.halted for each in cluster.nodes["n1"].engine.replicas.values()))
+        await until(lambda: any(each.halted for each in cluster.nodes["n1"].groups.replicas.values()))
         call.cancel()
 
         async with asyncio.timeout(30):

@@ -8,12 +8,12 @@ import msgspec
 import aegis_replication as aegis
 from aegis_replication._core.consensus.messages import SnapshotPending
 from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.engines.shards.guard import BEGUN, SplitGuard
+from aegis_replication._core.engines.shards.machine import EngineShard
+from aegis_replication._core.engines.shards.replica import EngineReplica
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested
-from aegis_replication._core.sharding.engine_replica import EngineReplica
-from aegis_replication._core.sharding.engine_shard import EngineShard
-from aegis_replication._core.sharding.split_guard import BEGUN, SplitGuard
 from aegis_replication._core.transactions.commands import Prepare, Vote
 from aegis_replication.shard.reports import SplitReadiness
 from aegis_replication.state_machine.commands import Batch, encode_command, encode_query
@@ -39,7 +39,7 @@ def answer(replica, command, generation=2):
 async def begin_split(cluster):
     """Return the replicas of both shards as soon as the new one exists."""
     await split(cluster, wait=False)
-    replicas = cluster.nodes["n1"].engine.replicas
+    replicas = cluster.nodes["n1"].groups.replicas
     await until(lambda: CHILD in replicas)
     return replicas[PARENT], replicas[CHILD]
 
@@ -108,7 +108,7 @@ async def test_failure_of_sizes_is_logged(caplog):
     (controls := Controls()).broken.add("sizes")
     async with filled(controls, kind=Ledger, strategy="hash") as (cluster, db):
         await aegis.Cluster(db).split(PARENT, wait=False)
-        await until(lambda: CHILD in cluster.nodes["n1"].engine.replicas)
+        await until(lambda: CHILD in cluster.nodes["n1"].groups.replicas)
 
     assert "the engine's sizes has raised RuntimeError" in caplog.text
 

@@ -6,7 +6,7 @@ from msgspec.msgpack import encode
 
 import aegis_replication as aegis
 from aegis_replication._core.transactions.commands import Prepare
-from aegis_replication._server.storage_engines.adapter import engine_machine
+from aegis_replication._server.engines.adapter import engine_machine
 from aegis_replication.log import Kind, make_entry
 from tests.support.engine_steps import TriedSqlite, decided_by, part
 

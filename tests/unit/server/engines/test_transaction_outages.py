@@ -7,7 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.transactions.commits import Commits
-from aegis_replication._core.sharding import resolver
+from aegis_replication._core.assembly import resolver
 from aegis_replication._core.transactions import lock_waits
 from aegis_replication._core.transactions.commands import Prepare, Resolve
 from tests.support.engine_steps import TriedSqlite, TriedTally, decided_by, part, send, shards_of

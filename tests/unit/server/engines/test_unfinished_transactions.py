@@ -10,7 +10,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._client.transactions.commits import Commits
 from aegis_replication._client.transactions.resolution import TransactionResolver
-from aegis_replication._core.sharding import resolver
+from aegis_replication._core.assembly import resolver
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main

@@ -19,17 +19,17 @@ async def test_node_with_a_replaying_shard_serves_no_read_and_is_not_level(tmp_p
     async with cluster_of(Tally, controls := Controls(), shards=1, directory=tmp_path) as cluster:
         await cluster.client().call(Add(), key="a")
         await until(lambda: controls.calls["add"] >= 3)
-        await cluster.stop("n3")
+        await cluster.kill("n3")  # a stop would save a snapshot, and leave nothing to replay
         controls.held.add(("n3", "add"))
         await cluster.start("n3")
-        await until(lambda: 2 in cluster.nodes["n3"].engine.replicas and cluster.nodes["n3"].replica(2).raft.leader)
+        await until(lambda: 2 in cluster.nodes["n3"].groups.replicas and cluster.nodes["n3"].replica(2).raft.leader)
         address = cluster.nodes["n3"].status_report().client_address
         monkeypatch.setattr(replicas.Replicas, "_choose", lambda *_: address)
         db = cluster.client()
 
         for options in {"replica": "any"}, {"max_staleness": 5.0}, {"consistency": "one"}:
             assert await db.query(Count(), key="a", **options) == 1
-        await until(lambda: any(node.engine.manager._has_replaying_shard("n3") for node in cluster.nodes.values()))
+        await until(lambda: any(node.groups.manager._has_replaying_shard("n3") for node in cluster.nodes.values()))
         assert not (await db.members()).find("n3").is_level
 
 

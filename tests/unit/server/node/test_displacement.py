@@ -34,7 +34,7 @@ def call(db, *callers, origin=OTHER_CLUSTER, **facts):
 
 
 def refusal_by_recovered(node):
-    return replace(hello_of("n2", origin=OTHER_CLUSTER, superseded_origins=(node.engine.origin,)), refusal="no")
+    return replace(hello_of("n2", origin=OTHER_CLUSTER, superseded_origins=(node.groups.origin,)), refusal="no")
 
 
 @pytest.mark.promise("Nodes that have lost their data form no second cluster")
@@ -141,7 +141,7 @@ def test_raft_node_serves_again_when_the_original_member_answers():
             with pytest.raises(aegis.Unavailable, match="its cluster was recovered without it"):
                 await raft.propose(Put("k", "lost"))
 
-            raft.node.on_peer_up(hello_of("n2", origin=raft.node.engine.origin))
+            raft.node.on_peer_up(hello_of("n2", origin=raft.node.groups.origin))
             assert (await raft.read(Get("k"))).value == b"v"
 
     run(main())

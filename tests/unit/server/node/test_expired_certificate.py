@@ -42,11 +42,11 @@ async def three_nodes(**options):
 
 
 def led_by(node):
-    return [group for group, replica in node.engine.replicas.items() if replica.raft.is_leader]
+    return [group for group, replica in node.groups.replicas.items() if replica.raft.is_leader]
 
 
 def terms(node):
-    return [replica.raft.term for replica in node.engine.replicas.values()]
+    return [replica.raft.term for replica in node.groups.replicas.values()]
 
 
 @pytest.mark.parametrize("shards", [None, 3])
@@ -62,7 +62,7 @@ def test_leadership_stays_with_a_valid_certificate_until_the_renewal(successors,
 
             assert (led_by(n1), terms(n2)) == ([], before)
             if shards:
-                assert "n1" not in {each.shard.voters[0] for each in n2.engine.catalog.placements.values()}
+                assert "n1" not in {each.shard.voters[0] for each in n2.groups.catalog.placements.values()}
 
             successors.clear()
             await asyncio.sleep(15)

@@ -38,7 +38,7 @@ def test_read_leaves_a_deposed_leader_whose_disk_is_stuck(shards, has_lease, mon
             await db.set_lease(has_lease)
             await asyncio.sleep(3)
             group = await db.shard_of("k")
-            stuck.update(name for name, node in cluster.nodes.items() if node.engine.replicas[group].raft.is_leader)
+            stuck.update(name for name, node in cluster.nodes.items() if node.groups.replicas[group].raft.is_leader)
             put = asyncio.create_task(db.put("k", "new"))
             await asyncio.sleep(0.2)
             try:
@@ -63,11 +63,11 @@ def test_only_a_slow_local_query_delays_the_elections_of_a_quiescent_shard(is_sl
             await nodes["a"].set_lease(True)
             await asyncio.sleep(3)
             shard = await nodes["a"].shard_of("ada")
-            db = nodes[nodes["a"].node.engine.replicas[shard].raft.leader]
+            db = nodes[nodes["a"].node.groups.replicas[shard].raft.leader]
             for _ in range(6):
                 assert await db.instance(Account, "ada").total() == 1
                 if is_slow:
-                    db.node.engine.replicas[shard].machine_services._turn_ms -= 1_000
+                    db.node.groups.replicas[shard].machine_services._turn_ms -= 1_000
                 await asyncio.sleep(0.4)
 
     run(main())

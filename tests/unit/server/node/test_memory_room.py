@@ -167,7 +167,7 @@ def test_followers_need_the_copies_of_a_large_instance_that_only_the_leader_hold
             for _ in range(3):
                 await notes.add(MIB // 2)
             await asyncio.sleep(1)
-            return [memory_holdings_of(node.engine) for node in cluster.nodes.values()]
+            return [memory_holdings_of(node.groups) for node in cluster.nodes.values()]
 
     copies = sorted((each.copy_bytes // MIB, each.absent_copy_bytes // MIB) for each in run(main()))
 

@@ -58,7 +58,7 @@ async def test_removed_node_with_users_serves_no_reads_to_a_deleted_user(tmp_pat
 
         async with node("n3") if is_cut_off else contextlib.nullcontext(removed) as outsider:
             async with asyncio.timeout(HUNG_SECONDS):
-                while not outsider.node.engine.is_outsider:  # noqa: ASYNC110
+                while not outsider.node.groups.is_outsider:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
             async with aegis.connect(listen["n3"], token=token, timeout=0.5) as former:
                 with pytest.raises(aegis.AegisError):

@@ -2,14 +2,14 @@
 
 from aegis_replication._core.protocol.management import MoveReplica
 from aegis_replication._server.node.probes import Readiness
-from tests.support.sharded_engines import SHARD, ShardedEngines
+from tests.support.sharded_group_lab import SHARD, ShardedGroupLab
 
 
 def test_shard_counts_for_readiness_only_once_it_has_caught_up() -> None:
-    cluster, readiness = ShardedEngines(4, auto_rebalance=False), Readiness()
+    cluster, readiness = ShardedGroupLab(4, auto_rebalance=False), Readiness()
 
     def failed_checks() -> list[str]:
-        return [name for name, why in readiness.check_node(cluster.engines["n4"], is_draining=False).items() if why]
+        return [name for name, why in readiness.check_node(cluster.cores["n4"], is_draining=False).items() if why]
 
     cluster.cut("n4", SHARD)
     cluster.manage(MoveReplica(SHARD, "n3", "n4"))

@@ -16,7 +16,6 @@ SENTENCE = "another process runs as n1: two on copies of one directory lose writ
     [
         (wire.REFUSED_AS_SECOND, "in other words", False),
         (wire.REFUSED_FOR_GOOD, f"a directory called {SENTENCE}", True),
-        (wire.REFUSED_UNTOLD, SENTENCE, False),  # by a program that sends no codes
         (wire.REFUSED_UNTOLD, "n1 is known with another data directory", True),
     ],
 )

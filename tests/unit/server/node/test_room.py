@@ -313,7 +313,7 @@ async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_
     await cart.remove("x" * 10_000)
     await asyncio.sleep(5)
 
-    assert all(node.engine.objects.log.next_bytes < 1_000 for node in room.cluster.nodes.values())
+    assert all(node.groups.objects.log.next_bytes < 1_000 for node in room.cluster.nodes.values())
 
 
 @in_cluster
@@ -325,13 +325,13 @@ async def test_history_releases_deleted_values_without_room(room):
     await room.db.delete("{tracked}/large")
     await asyncio.sleep(8)
 
-    replicas = [replica for node in room.cluster.nodes.values() for replica in node.engine.replicas.values()]
+    replicas = [replica for node in room.cluster.nodes.values() for replica in node.groups.replicas.values()]
     assert max(replica.snapshots.file_bytes for replica in replicas) < 50_000
 
 
 def snapshots_in(room):
     """Return the snapshots of each replica on each node."""
-    return [replica.snapshots for node in room.cluster.nodes.values() for replica in node.engine.replicas.values()]
+    return [replica.snapshots for node in room.cluster.nodes.values() for replica in node.groups.replicas.values()]
 
 
 @in_cluster
@@ -389,7 +389,7 @@ async def test_history_is_cut_to_half_of_the_room_while_writes_are_still_taken(r
         await asyncio.sleep(0.5)
 
     for node in room.cluster.nodes.values():
-        assert 0 < sum(each.reclaiming.history_bytes for each in node.engine.replicas.values()) < 2**20 + 500_000
+        assert 0 < sum(each.reclaiming.history_bytes for each in node.groups.replicas.values()) < 2**20 + 500_000
 
 
 @in_cluster

@@ -63,7 +63,7 @@ def test_next_snapshot_needs_room_for_a_second_copy_of_new_values_only_with_a_hi
 
             await db.put("large", bytes(100_000))
 
-            assert holdings_of(node.engine).snapshot_bytes // 100_000 == copies
+            assert holdings_of(node.groups).snapshot_bytes // 100_000 == copies
 
     run(main())
 

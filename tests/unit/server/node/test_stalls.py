@@ -79,7 +79,7 @@ async def n3_needs_a_snapshot(directory, shards=None, **options):
         await asyncio.sleep(1)
         for _ in range(2):  # the first request takes a snapshot, and the second discards the entries before it
             for name in ("n1", "n2"):
-                for replica in nodes[name].node.engine.replicas.values():
+                for replica in nodes[name].node.groups.replicas.values():
                     replica.snapshots.discard_log(replica.applied)
             await asyncio.sleep(1)
         yield nodes

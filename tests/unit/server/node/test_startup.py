@@ -9,13 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._server.node.startup import (
-    NodeOptions,
-    check_store,
-    group_spec,
-    peer_mismatch_warning,
-    sharded_options,
-)
+from aegis_replication._server.node.startup import NodeOptions, check_store, group_spec, peer_mismatch_warning
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
@@ -54,8 +48,10 @@ async def test_disk_store_is_refused_for_a_state_machine(tmp_path: Path) -> None
 
 async def test_node_with_a_state_machine_refuses_to_become_sharded() -> None:
     async with aegis.open(state_machine=Tally) as db:
-        with pytest.raises(aegis.ConfigError, match="the cluster has been sharded"):
-            sharded_options(db.node.options, db.node.replica().machine)
+        with pytest.raises(aegis.ConfigError, match="the cluster has gained shards, which the state machine of"):
+            await db.node._conversion._commit([])
+
+        assert not db.node.storage.identity.is_sharded
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,8 @@ async def test_cut_engine_and_a_new_member_have_the_same_state(engine, has_snaps
         db = cluster.client()
         total = [await db.call(Add()) for _ in range(5)][-1]
         last = cluster.nodes["n1"].replica().applied
+        if lost:  # a stop would save a snapshot with the damaged entry's command
+            await cluster.kill("n1")
     damage_entry(tmp_path / "n1", last - 1)
 
     assert (await cut(tmp_path / "n1", capfd, "--unsafe", "--yes"))["machine_files"] == files

@@ -64,7 +64,7 @@ def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
     async def main():
         def count_and_absorb(store):
             if store.has_layers:
-                shard_counts.add(len(cluster.nodes["n1"].engine.catalog.shards))
+                shard_counts.add(len(cluster.nodes["n1"].groups.catalog.shards))
             return absorb(store)
 
         monkeypatch.setattr(DiskStore, "absorb_layers", count_and_absorb)
@@ -84,14 +84,14 @@ def test_shards_below_the_limit_report_their_size_without_a_sizing(tmp_path, mon
 
     async def main():
         def count_and_measure(state):
-            shard_counts.add(len(node.engine.catalog.shards))
+            shard_counts.add(len(node.groups.catalog.shards))
             return measure(state)
 
         monkeypatch.setattr(ShardState, "measure_key_runs", count_and_measure)
         async with aegis.LocalCluster(1, directory=tmp_path, store=store, seed=1) as cluster:
             node = cluster.nodes["n1"]
             await enable_shards(cluster, 4)
-            return sum(node.replica(shard.id).report().data_bytes for shard in node.engine.catalog.shards)
+            return sum(node.replica(shard.id).report().data_bytes for shard in node.groups.catalog.shards)
 
     assert run(main()) == sum(len(key + value) for key, value in KEYS.items())
     assert shard_counts == set()
@@ -134,7 +134,7 @@ def test_replicas_are_compared_only_after_the_rows_of_a_split_are_copied(tmp_pat
         async with aegis.LocalCluster(2, directory=tmp_path, store="disk", seed=1) as cluster:
             await enable_shards(cluster, 4)
             await asyncio.sleep(3)
-            return [replica.comparison.last_compared_index for replica in cluster.nodes["n1"].engine.replicas.values()]
+            return [replica.comparison.last_compared_index for replica in cluster.nodes["n1"].groups.replicas.values()]
 
     monkeypatch.setattr(DiskStore, "snapshot", note_and_snapshot)
 

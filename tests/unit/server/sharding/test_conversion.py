@@ -199,7 +199,7 @@ def test_node_that_holds_the_last_entry_learns_of_its_commit_from_a_sharded_peer
                 patch.setattr(Leader, "_commit", commit_and_lose_contact)
                 await enable(db)
             await asyncio.sleep(1)
-            assert [name for name, node in cluster.nodes.items() if node.engine.is_sharded] == [leader]
+            assert [name for name, node in cluster.nodes.items() if node.groups.is_sharded] == [leader]
             await cluster.kill(others[0])
 
             cluster.heal()
@@ -269,7 +269,7 @@ def test_node_without_data_keeps_enforcing_the_access_rules():
             node.on_peer_packet = lambda *packet: None
 
             await asyncio.sleep(1)
-            assert (node.engine.is_sharded, node.engine.catalog.revision) == (True, 0)
+            assert (node.groups.is_sharded, node.groups.catalog.revision) == (True, 0)
             assert sorted(node.guard.users) == ["app", "root"]
             del node.on_peer_packet
             await assert_sharded(cluster)
@@ -302,7 +302,7 @@ def test_node_converts_only_after_it_has_loaded_its_state(monkeypatch):
                 await enable(db)
                 await asyncio.sleep(0.5)
 
-                assert [name for name, node in cluster.nodes.items() if not node.engine.is_sharded] == [slow]
+                assert [name for name, node in cluster.nodes.items() if not node.groups.is_sharded] == [slow]
             await assert_sharded(cluster)
 
     run(main())
@@ -318,7 +318,7 @@ def test_conversion_waits_quietly_while_the_disk_store_takes_no_writes(tmp_path,
                 await enable(db)
                 await asyncio.sleep(0.1)
 
-                assert not cluster.nodes["n1"].engine.is_sharded
+                assert not cluster.nodes["n1"].groups.is_sharded
             await assert_sharded(cluster)
 
     run(main())
@@ -336,7 +336,7 @@ def test_node_that_fails_as_its_conversion_ends_opens_its_shards_only_at_the_nex
             await enable(db)
             await node.wait_failed()
 
-            assert not node.engine.is_sharded
+            assert not node.groups.is_sharded
             await cluster.start(node.id)
             await assert_sharded(cluster)
 
@@ -362,7 +362,7 @@ def test_conversion_is_repeated_when_the_disk_has_space_again(tmp_path, monkeypa
             await asyncio.sleep(2)
             monkeypatch.setattr(RealFiles, "rename", full_at("identity"))
             await asyncio.sleep(2)
-            assert not cluster.nodes["n1"].engine.is_sharded
+            assert not cluster.nodes["n1"].groups.is_sharded
 
             monkeypatch.setattr(RealFiles, "rename", rename)
 
@@ -395,7 +395,7 @@ def test_recovery_asks_for_a_start_that_finishes_or_undoes_an_interrupted_conver
             recover_as_sole_voter(survivor, now_ms=1, random=Random(1))
 
         async with aegis.open(survivor) as db:
-            assert (await contents(db), db.node.engine.is_sharded) == (KEYS, has_catalog)
+            assert (await contents(db), db.node.groups.is_sharded) == (KEYS, has_catalog)
 
     run(main())
 

@@ -77,7 +77,7 @@ async def test_unsharded_directory_ignores_sharding_settings(tmp_path: Path, cap
     await node.start()
     await node.stop()
 
-    assert (list(node.engine.replicas), node.storage.identity.format_version) == ([1], 1)
+    assert (list(node.groups.replicas), node.storage.identity.format_version) == ([1], 1)
     assert caplog.text.count("bootstrapped without shards, so the sharding settings have no effect") == 1
 
 

@@ -13,7 +13,7 @@ from aegis_replication._tools.verify.append import (
     TransactionAttempt,
     find_anomalies,
 )
-from tests.support.engine_clients import story
+from tests.support.served_group_lab import story
 
 
 def tx(id, reads=(), appends=(), *, ended=99, outcome="committed"):

@@ -25,7 +25,7 @@ def _reader_of(name: str) -> Callable[[], float]:
     try:
         read = partial(time.clock_gettime, getattr(time, name))
         read()
-    except (AttributeError, OSError):  # this system has no such clock
+    except AttributeError, OSError:  # this system has no such clock
         return time.monotonic
     return read
 

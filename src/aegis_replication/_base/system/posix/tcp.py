@@ -7,9 +7,7 @@ import socket
 import sys
 from asyncio import Server as Server
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
-
-P = TypeVar("P", bound=asyncio.BaseProtocol)
+from typing import Final
 
 TAKEN_PORT_ERRNOS: Final[tuple[int, ...]] = (errno.EADDRINUSE,)
 """The errors of `bind` that another port avoids."""
@@ -29,7 +27,9 @@ def error_text(error: OSError) -> str:
     return os.strerror(error.errno or 0)
 
 
-def connect(factory: Callable[[], P], ip: str, port: int) -> Awaitable[tuple[asyncio.Transport, P]]:
+def connect[P: asyncio.BaseProtocol](
+    factory: Callable[[], P], ip: str, port: int
+) -> Awaitable[tuple[asyncio.Transport, P]]:
     """Connect on the running loop, as its `create_connection` does."""
     return asyncio.get_running_loop().create_connection(factory, ip, port)
 

@@ -6,7 +6,7 @@ from functools import partial
 
 
 def suspend_aware_clock() -> Callable[[], float]:
-    """Return the performance counter, which includes sleep. Before Python 3.13, `monotonic` has steps of 15.6 ms."""
+    """Return the performance counter, which includes sleep."""
     return partial(time.perf_counter)
 
 

@@ -9,11 +9,10 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 assert sys.platform == "win32"
 
-P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 TAKEN_PORT_ERRNOS: Final[tuple[int, ...]] = (errno.EADDRINUSE, errno.EACCES)  # EACCES: reserved, or another user's
 
@@ -84,7 +83,7 @@ def error_text(error: OSError) -> str:
     return ctypes.FormatError(error.winerror).rstrip(". ") if error.winerror else error.strerror or str(error)
 
 
-async def connect(factory: Callable[[], P], ip: str, port: int) -> tuple[asyncio.Transport, P]:
+async def connect[P: asyncio.BaseProtocol](factory: Callable[[], P], ip: str, port: int) -> tuple[asyncio.Transport, P]:
     """Connect with a socket of `_dialing_socket`."""
     loop = asyncio.get_running_loop()
     with ExitStack() as on_error:

@@ -3,12 +3,13 @@
 import asyncio
 import os
 import sqlite3
+import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from aegis_replication._base.sqlite_files import OnStep
 from aegis_replication._base.thread_pool import run_in_thread
@@ -19,12 +20,10 @@ from aegis_replication._client.admin.sqlite_export.merging import merge
 from aegis_replication._client.admin.sqlite_export.unpacking import Unsettled, unpack_shards
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol.backup_head import Exported
-from aegis_replication.errors import IncompatibleVersion, StorageError, Unavailable
+from aegis_replication.errors import DeadlineExceeded, IncompatibleVersion, Retryable, StorageError, Unavailable
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.output_file import resolve_output
-
-_Result = TypeVar("_Result")
 
 _ATTEMPTS: Final = 10
 
@@ -54,7 +53,7 @@ async def _fetch_shards(
     obstacle = ""
     for _ in range(_ATTEMPTS):
         with suppress(IncompatibleVersion):  # older nodes have also waited before they refuse it
-            await query_sql(dispatcher, "select 1", "export")  # a query waits for splits and transactions to end
+            await _await_pruning(dispatcher, on_step, timeout)
         with tempfile.TemporaryFile(dir=work) as spool:
             writer = BackupWriter(str(work), spool.fileno())
             await BackupCopy(dispatcher).write(writer, partial(on_step, "copying, bytes"), timeout)
@@ -66,7 +65,22 @@ async def _fetch_shards(
     raise Unavailable(f"export: in the last of {_ATTEMPTS} attempts, {obstacle}. Nothing was written")
 
 
-async def _interruptibly(work: Callable[[OnStep], _Result], on_step: OnStep) -> _Result:
+async def _await_pruning(dispatcher: Dispatcher, on_step: OnStep, timeout: float) -> None:
+    """Wait until no shard prunes, or is held by a transaction. Only a pruning may outlast the client's timeout."""
+    clock, seconds = asyncio.get_running_loop().time, dispatcher.seconds(timeout)
+    began = clock()
+    while True:
+        try:
+            await query_sql(dispatcher, "select 1", "export", awaits_pruning=True)
+            return
+        except DeadlineExceeded, Retryable:
+            if (waited := clock() - began) >= seconds:
+                raise
+        await query_sql(dispatcher, "select 1", "export")  # fails if there is another cause
+        on_step("waiting for a split's pruning, seconds", int(waited), int(min(seconds, sys.maxsize)))
+
+
+async def _interruptibly[Result](work: Callable[[OnStep], Result], on_step: OnStep) -> Result:
     """Call `work` in a thread. A cancellation ends it at its next report of progress."""
     is_cancelled = False
 

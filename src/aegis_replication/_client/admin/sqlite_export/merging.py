@@ -1,7 +1,8 @@
 """Makes one ordinary SQLite file of the files of all shards.
 
-A table with the same rows in every shard is *shared*, and is kept once. Of any other table, all rows are kept, and a
-repeated key refuses the export.
+A *shared* table is kept once. Of any other table, all rows are kept, and a repeated key refuses the export. The rows of
+a local table that both halves of a split have inherited count once. Without a stored declaration, a table is taken for
+shared if every shard has the same rows.
 """
 
 import re
@@ -14,7 +15,15 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_128_intdigest
 
-from aegis_replication._base.sqlite_files import SCHEMA_ORDER, OnStep, error_code, quoted, reporting, sort_schema
+from aegis_replication._base.sqlite_files import (
+    DECLARATION_TABLE,
+    SCHEMA_ORDER,
+    OnStep,
+    error_code,
+    quoted,
+    reporting,
+    sort_schema,
+)
 from aegis_replication.errors import InvalidArgument
 
 _DEFINITIONS: Final = (
@@ -37,6 +46,7 @@ _COMMENT: Final = re.compile(r"""('[^']*'|"[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOT
 _FTS5_OPTIONS: Final = "content", "columnsize"  # FTS5 takes an abbreviation for the first option that begins with it
 _MODULE: Final = re.compile(r"""\busing\W+(\w+)""")
 _OPTION: Final = re.compile(r"""[(,]\s*(\w+)\s*=\s*["'`\[]?([^"'`\],)]*)""")
+_CACHE_KIB: Final = 16 * 1024  # each added row may change another page of an index
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
 
 
@@ -46,6 +56,7 @@ class _Table(NamedTuple):
     name: str
     columns: list[str]  # that an insert takes, quoted
     rowid: str  # the name of a row id that is no column, and that may change; "" if there is none
+    is_local: bool = False
 
 
 def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
@@ -53,20 +64,26 @@ def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
 
     Raises InvalidArgument if the shards can't be merged.
     """
+    first, *others = files
+    kinds = _declared_kinds(files[first])
     for file in files.values():
         _drop_own_tables(file)
-    first, *others = files
     if not others:
         return []
     with closing(_connect(files[first])) as db:
+        db.execute(f"pragma cache_size = -{_CACHE_KIB}")
         _require_same_tables(db, files)
         tables, indexes = _find_tables(db)
         shared, divided = [], []
         for done, table in enumerate(tables):
-            with _refusing(f"table {table.name}"):
-                count = _count_if_shared(table, files, partial(on_step, "comparing, tables", done, len(tables)))
+            count, kind = None, kinds.get(table.name.encode().lower())
+            if kind in (None, "shared"):
+                with _refusing(f"table {table.name}"):
+                    count = _count_if_shared(table, files, partial(on_step, "comparing, tables", done, len(tables)))
+            if count is None and kind == "shared":
+                raise _refusal(f"the shared table {table.name} differs between them")
             if count is None:
-                divided.append(table)
+                divided.append(table._replace(is_local=kind == "local"))
             elif count:
                 shared.append(table.name)
         on_step("comparing, tables", len(tables), len(tables))
@@ -97,20 +114,29 @@ def _connect(file: Path) -> sqlite3.Connection:
     return db
 
 
+def _declared_kinds(file: Path) -> dict[bytes, str]:
+    """Return the kind of each table in the stored declaration, by its name in lower case."""
+    with closing(sqlite3.connect(file)) as db:
+        if ("table", DECLARATION_TABLE) not in db.execute(SCHEMA_ORDER).fetchall():
+            return {}
+        return dict(db.execute(f"select cast(name as blob), kind from {DECLARATION_TABLE}"))
+
+
 def _drop_own_tables(file: Path) -> None:
     """Erase the node's tables, and give the file the application id that it had before its restore."""
     with closing(_connect(file)) as db:
         [(_, *former_id)] = db.execute("select * from aegis_schema")
         db.executescript(f"""
             pragma secure_delete = on; drop table aegis_metadata; drop table aegis_schema;
+            drop table if exists {DECLARATION_TABLE};
             pragma application_id = {int(*former_id)}
         """)
 
 
-def _refusal(reason: str) -> InvalidArgument:
-    """Return the error for shards that can't be merged."""
+def _refusal(reason: str, *, remedy: str = "Export") -> InvalidArgument:
+    """Return the error for shards that can't be merged. `remedy` begins the sentence about single shards."""
     return InvalidArgument(
-        f"the shards can't become one file, so nothing was written: {reason}. Export each shard by itself, with "
+        f"the shards can't become one file, so nothing was written: {reason}. {remedy} each shard by itself, with "
         "--shard (shard= in Python)"
     )
 
@@ -135,7 +161,8 @@ def _require_same_tables(db: sqlite3.Connection, files: Mapping[int, Path]) -> N
     for shard, file in files.items():
         with closing(sqlite3.connect(file)) as other:
             for kind, name, _ in sorted(expected ^ {*other.execute(_DEFINITIONS)}, key=str):
-                raise _refusal(f"shards {next(iter(files))} and {shard} differ in the {kind} {name}")
+                difference = f"shards {next(iter(files))} and {shard} differ in the {kind} {name}"
+                raise _refusal(difference, remedy="Finish the change of the tables with call_all, or export")
 
 
 def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
@@ -233,13 +260,18 @@ def _without_triggers(db: sqlite3.Connection) -> Iterator[None]:
 def _add_rows(db: sqlite3.Connection, table: _Table) -> None:
     """Add the rows of the attached shard. They keep their hidden row ids unless one of those is taken."""
     name, columns, rowid = quoted(table.name), table.columns, table.rowid
-    if (
-        rowid
-        and not db.execute(
-            f"select 1 from other.{name} a join main.{name} b on a.{rowid} = b.{rowid} limit 1"
-        ).fetchall()
-    ):
+    source, earlier = f"other.{name}", f"main.{name}"
+    if table.is_local:
+        row = ", ".join(f"{each} collate binary as {each}" for each in (rowid, *columns) if each)
+        if rowid:  # the file may have given the earlier shards' rows other ids, so their own are kept beside it
+            earlier = f"temp.{quoted(f'aegis_earlier_{table.name}')}"
+            db.execute(f"create table if not exists {earlier} as select {row} from main.{name}")
+        source = f"(select {row} from other.{name} except select {row} from {earlier})"
+    taken = f"select 1 from {source} a join main.{name} b on a.{rowid} = b.{rowid} limit 1"
+    if rowid and not db.execute(taken).fetchall():
         columns = [rowid, *columns]
     listed, order = ", ".join(columns), f"order by {rowid}" if rowid else ""
     # ABORT overrides a table's ON CONFLICT REPLACE or IGNORE, which would lose a row.
-    db.execute(f"insert or abort into main.{name} ({listed}) select {listed} from other.{name} {order}")
+    db.execute(f"insert or abort into main.{name} ({listed}) select {listed} from {source} {order}")
+    if table.is_local and rowid:
+        db.execute(f"insert into {earlier} select * from {source}")

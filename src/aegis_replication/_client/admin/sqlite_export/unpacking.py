@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from aegis_replication._base.sqlite_files import APPLICATION_ID, ENGINE_FILE, OnStep
-from aegis_replication._core.sharding.engine_shard import Range
+from aegis_replication._core.engines.shards.machine import Range
 from aegis_replication._core.transactions.engine_steps import split_intents, take_range
 from aegis_replication._core.transactions.intents import Intents
 from aegis_replication.errors import InvalidArgument

@@ -63,9 +63,10 @@ class Build:
         if (self._is_finished or self._build_value == REGISTERED) and await self._registry.read():
             return True
         unchanged = [_expecting(index.status_keys[0], status), _expecting(index.build_key, self._build_value)]
-        await self._registry.register(
-            [Put(index.build_key, REGISTERED), *map(FlagStatus, index.status_keys)], unchanged
-        )
+        operations: list[Operation] = [Put(index.build_key, REGISTERED), *map(FlagStatus, index.status_keys)]
+        if index.defaults and not self.is_built:
+            operations.append(Put(index.defaults_key, index.defaults))
+        await self._registry.register(operations, unchanged)
         return False
 
     @property

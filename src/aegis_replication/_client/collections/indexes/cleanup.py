@@ -116,8 +116,12 @@ async def remove_stale(client: IndexClient, index: StoredIndex, suspects: list[b
 
 def remove_stale_later(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
     """Start `remove_stale` in the background. A closing client waits for it briefly."""
-    remove = partial(remove_stale, client, index, suspects)
-    if task := _start(client.dispatcher.exchange, (index.base, remove_stale), remove):
+    finish_later(client, (index.base, remove_stale), partial(remove_stale, client, index, suspects))
+
+
+def finish_later(client: IndexClient, job: object, run: Callable[[], Awaitable[Any]]) -> None:
+    """Start `run` in the background, unless `job` is running or was denied. A closing client waits for it briefly."""
+    if task := _start(client.dispatcher.exchange, job, run):
         _sweeps_of(client).tasks.add(task)
 
 
@@ -131,6 +135,16 @@ async def wait_for_cleanup(indexes: IndexSet, index: StoredIndex, function: obje
     started = STARTED.get(indexes.client.dispatcher.exchange, {}).get((index.base, function))
     if started and (task := started()):
         await asyncio.wait([task], timeout=deadline - loop_time())
+
+
+async def run_shared(client: IndexClient, job: object, run: Callable[[], Awaitable[Any]], deadline: float) -> bool:
+    """Start `run` in the background unless `job` is running, and return whether it has ended by `deadline`."""
+    exchange = client.dispatcher.exchange
+    _start(exchange, job, run)
+    if not ((started := STARTED.get(exchange, {}).get(job)) and (task := started())):
+        return False
+    await asyncio.wait([task], timeout=deadline - loop_time())
+    return task.done() and not task.cancelled()
 
 
 def sweep_for_write(indexes: IndexSet, size: int) -> None:

@@ -44,6 +44,12 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
     return False
 
 
+def may_take_default(index: StoredIndex, stored: KeyValue) -> bool:
+    """Return False if a record is known to have each indexed field that has a default."""
+    parsed = _parsed(stored) if index.schema.is_json else None
+    return any(field.defaults and not field.is_in(parsed) for field in index.fields)
+
+
 def _parsed(stored: KeyValue) -> Any:
     """Return a JSON value as dicts and lists; None if it isn't JSON."""
     try:

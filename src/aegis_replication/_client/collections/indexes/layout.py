@@ -1,8 +1,9 @@
-"""The declarations of indexes, and the keys in which they are stored. docs/data-files.md describes the layout."""
+"""The declarations of indexes, and the keys in which they are stored. See docs/internals/data-files.md."""
 
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from aegis_replication._client.collections.indexes.sources import IndexClient
@@ -54,6 +55,7 @@ class StoredIndex:
         self.name = "unique " * declared.unique + ",".join(f"{each.path}:{each.type_name}" for each in self.fields)
         self.base = base = base_of(schema.prefix, self.name.encode())
         self.entries, self.build_key, self.sweep_key = base + b"e", base + b"build", base + b"cursor"
+        self.defaults_key = base + b"defaults"
         self.status_keys = status_keys_of(schema.prefix, self.name.encode())
         self.known: KnownStatus = KnownStatus() if client is None else client.dispatcher.indexed.status_of(base)
         # For each recently counted range: the revision of that count, and the entries that didn't match their records.
@@ -68,6 +70,24 @@ class StoredIndex:
     def records(self) -> Span:
         """The range of all records of the collection."""
         return self.schema.prefix, prefix_end(self.schema.prefix)
+
+    @cached_property
+    def defaults(self) -> bytes:
+        """The item of `defaults_key` for this class. It is empty if no field has a constant default."""
+        defaults = [field.defaults for field in self.fields]
+        return b",".join([b"".join(each).hex().encode() for each in defaults]) if any(defaults) else b""
+
+    def may_hold_defaults(self, span: Span) -> bool:
+        """Return whether a record that lacks an indexed field may belong in `span`."""
+        first, *others = self.fields
+        if any(field.defaults for field in others) or first.may_convert_defaults:
+            return True
+        starts = [self.entries + default for default in first.defaults]
+        return any(span[0].startswith(start) or contains(span, start) for start in starts)
+
+    def has_default(self, entry: bytes) -> bool:
+        """Return whether a unique `entry` may be that of a record that lacks an indexed field."""
+        return any(each != NONE and each in entry for field in self.fields for each in field.defaults)
 
     def entry_of(self, key: bytes, record: object) -> tuple[bytes, bool]:
         """Return the key of the entry for `record` at `key`, and whether it is unique. Raises InvalidValue."""

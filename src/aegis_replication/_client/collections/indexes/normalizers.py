@@ -27,6 +27,18 @@ def normalizers_of(owner: Any, steps: tuple[str, ...]) -> tuple[Normalizer, ...]
     return tuple(each.converter if hasattr(each, "takes_self") else each for each in converters)  # `attrs.Converter`
 
 
+def may_convert_default(owner: Any, name: str) -> bool:
+    """Return whether the class `owner` runs code that can replace the default of its field `name`."""
+    cls = get_origin(owner) or owner
+    if any(getattr(cls, hook, None) for hook in ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")):
+        return True
+    if field := getattr(cls, "__pydantic_fields__", {}).get(name):
+        config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+        is_validated = field.validate_default or config.get("validate_default")
+        return bool(is_validated or cls.__pydantic_decorators__.model_validators)
+    return bool(normalizers_of(owner, (name,)))
+
+
 def normalized(normalize: Normalizer, value: object) -> object:
     """Return `normalize(value)` if that is another spelling of `value`, and otherwise `value`.
 

@@ -4,7 +4,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record
+from aegis_replication._client.collections.indexes.defaults import withdraw_other_defaults
+from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record, may_take_default
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
@@ -34,6 +35,7 @@ class Repair:
         self._records = index.records
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
         self.missing = self.kept = 0  # the entries that were missing, and the records that stay marked
+        self.has_other_defaults = False  # whether it has added entries that other classes may expect elsewhere
         self.left_marked: set[bytes] = set()  # those of them whose own keys were marked
         # The first LISTED_MAX of each kind, as in Findings.
         self.duplicates: dict[bytes, bytes] = {}
@@ -85,7 +87,7 @@ class Repair:
             await scan.advance(cursor, marks)
         await scan.finish()
 
-    def _begin_pass(self) -> "_Pass":
+    def _begin_pass(self) -> _Pass:
         """Return a pass that has all records ahead."""
         return _Pass(self._reads, self._registry, self._records)
 
@@ -132,9 +134,15 @@ class Repair:
 
     async def _index_in(self, keys: list[bytes], are_marked: bool, tx: Transaction) -> Findings:
         """Add the missing entries of the records at `keys`, and return the findings."""
-        found = await examine(tx, self._index, await tx.get_many(keys), self._lacking, are_marked=are_marked)
-        for key, entry in () if self._is_dry else found.missing.items():
-            await tx.put(entry, self._index.value_of(key))
+        index, records = self._index, await tx.get_many(keys)
+        found = await examine(tx, index, records, self._lacking, are_marked=are_marked)
+        if self._is_dry:
+            return found
+        for key, entry in found.missing.items():
+            await tx.put(entry, index.value_of(key))
+        added = (each for each in records if each and each.key in found.missing)
+        if index.defaults and any(may_take_default(index, each) for each in added):
+            self.has_other_defaults |= await withdraw_other_defaults(tx, index)
         return found
 
 

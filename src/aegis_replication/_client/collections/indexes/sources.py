@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import Final, Protocol, cast
 
-from aegis_replication._client.arguments import Result, async_form, seconds_until
+from aegis_replication._client.arguments import async_form, seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
@@ -21,7 +21,7 @@ class Transactions(Protocol):
     """The public methods of an async client that run transactions."""
 
     def transaction(self, *, timeout: float | None = None) -> Transaction: ...
-    async def transact(self, work: Callable[[Transaction], Awaitable[Result]]) -> Result: ...
+    async def transact[Result](self, work: Callable[[Transaction], Awaitable[Result]]) -> Result: ...
 
 
 class IndexClient:

@@ -7,7 +7,7 @@ Since it thereby checks the records of all entries that were used, it can tolera
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -31,8 +31,6 @@ from aegis_replication.state_machine.message import Span
 
 CONDITIONS_MAX: Final = OPERATIONS_PER_BATCH_MAX
 """The size of a commit up to which it checks skipped records one by one. A larger one checks their ranges."""
-
-_Part = TypeVar("_Part", bound=Condition | Operation)
 
 
 class StaleEntries:
@@ -132,7 +130,7 @@ class StaleEntries:
                     raise Conflict(key)
                 self._versions[key] = record.version if record else 0
 
-    async def _without_removed(self, parts: Sequence[_Part]) -> tuple[_Part, ...]:
+    async def _without_removed[Part: Condition | Operation](self, parts: Sequence[Part]) -> tuple[Part, ...]:
         """Return conditions or operations of the commit, adapted to the entries that were removed since their read."""
         keys = [each.key for each in parts if isinstance(each, Condition) and self._is_dispensable(each.key)]
         absent = {key for key, held in zip(keys, await self._reads().get_many(keys), strict=True) if held is None}

@@ -33,7 +33,7 @@ class IndexUpkeep:
         self.stale = StaleEntries(attempt)
 
     @classmethod
-    def of(cls, attempt: Attempt) -> "IndexUpkeep":
+    def of(cls, attempt: Attempt) -> IndexUpkeep:
         """Return the upkeep of `attempt`."""
         return attempt.hook(cls, lambda: cls(attempt))
 
@@ -47,7 +47,7 @@ class IndexUpkeep:
             await await_repairs(indexes, self._attempt.time_left())
             self._used_roots.add(indexes.root)
 
-    def use(self, indexes: IndexSet, index: StoredIndex, keys: Iterable[bytes] = ()) -> "IndexUse":
+    def use(self, indexes: IndexSet, index: StoredIndex, keys: Iterable[bytes] = ()) -> IndexUse:
         """Return the use of `index`. The first call chooses a status key beside `keys`."""
         if index.base not in self._uses:
             self._uses[index.base] = IndexUse(self._attempt, indexes, index, status_key_beside(indexes, index, keys))
@@ -100,7 +100,7 @@ class IndexUpkeep:
             [each for key, each in self._maintained.items() if written.get(key) is not None and key not in plain]
         )
 
-    def _use_of(self, failed: Condition | Operation) -> "IndexUse | None":
+    def _use_of(self, failed: Condition | Operation) -> IndexUse | None:
         """Return the use whose status or marks the `failed` part of a commit has checked, if any."""
         key = failed.key if isinstance(failed, Condition) else None
         return next((use for use in self._uses.values() if key == use.status_key or failed in use.checks), None)

@@ -1,1 +1,1 @@
-"""The engine's service for CRDT objects. A node imports it on first use."""
+"""A node's service for CRDT objects. A node imports it on first use."""

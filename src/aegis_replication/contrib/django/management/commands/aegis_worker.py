@@ -38,7 +38,7 @@ class Command(BaseCommand):
     def handle(self, *, backend: str, queue_name: str, batch: bool, verbosity: int, **_: Any) -> None:
         """Run the worker, and print a line for each task."""
         if django.VERSION < (6,):
-            raise CommandError(f"tasks need Django 6 and Python 3.12 or later, but this is Django {django.__version__}")
+            raise CommandError(f"tasks need Django 6, but this is Django {django.__version__}")
         # Both import `django.tasks`, which Django 5.2 lacks.
         from aegis_replication.contrib.django._worker import Worker
         from aegis_replication.contrib.django.management._options import backend_of, queue_names

@@ -1,0 +1,1 @@
+"""The subjects of survey.py, and their shared code."""

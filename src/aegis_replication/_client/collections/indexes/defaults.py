@@ -1,0 +1,182 @@
+"""The check that an index lists the records that lack an indexed field under this class's default.
+
+`defaults_key` lists the defaults for which that holds. A client that doesn't find its own there reads the records, and
+adds them. Whatever indexes such a record withdraws all others, and a running client notices that by the new status.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aegis_replication._client.collections.indexes.cleanup import finish_later, run_shared
+from aegis_replication._client.collections.indexes.doubts import may_take_default
+from aegis_replication._client.collections.indexes.findings import examine
+from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads, Source
+from aegis_replication._client.indexed_ranges import KnownDefaults
+from aegis_replication._client.sharding.snapshot import Snapshot
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication.errors import DiskFull, IndexNotReady, PermissionDenied
+from aegis_replication.state_machine.commands import Condition, KeyValue, Put
+from aegis_replication.state_machine.index_commands import TOKEN_BYTES
+from aegis_replication.state_machine.message import contains
+
+STEP_RECORDS: Final = 1_000
+RECORDED_MAX: Final = 8
+
+_UNCHECKED: Final = b"?"  # before the defaults of a class that has added entries among those of others
+
+
+class DefaultsCheck:
+    """The check of one built index for its class. All collections of the client with these defaults share `known`."""
+
+    def __init__(self, client: IndexClient, index: StoredIndex) -> None:
+        self._client, self._index, self._reads = client, index, LiveReads(client)
+        known = index.known.defaults
+        self.known = known.get(index.defaults) or known.setdefault(index.defaults, KnownDefaults())
+
+    @property
+    def _registry(self) -> Registry:
+        """The registry of the index, which most calls don't need."""
+        return Registry(self._client.dispatcher, self._index.schema.prefix, self._index.name.encode())
+
+    async def require(self, status: bytes, timeout: float | None) -> None:
+        """Raise IndexNotReady unless the check passes within `timeout`. The index has been seen with `status`."""
+        index, known = self._index, self.known
+        if known.status == status:
+            return
+        deadline = self._client.dispatcher.deadline(timeout)
+        stored = await LiveReads(self._client, deadline).get(index.defaults_key)
+        if self._passes(status, stored):
+            known.status = status
+            return
+        # Concurrent calls share the check, and it outlasts their timeouts.
+        for _ in range(2):  # the first check may have begun before the index had `status`
+            if not await run_shared(self._client, (index.base, index.defaults), self._run_for_calls, deadline):
+                self._client.dispatcher.exchange.check_usable()
+                raise IndexNotReady(
+                    f"{index} is still being checked for records that lack an indexed field: try again, or call "
+                    "build_indexes(), which completes the check for all programs with the same defaults"
+                )
+            if known.error:
+                raise known.error.with_traceback(None)
+            if known.status == status:
+                return
+
+    async def require_in(self, view: Snapshot, status: bytes) -> None:
+        """Raise IndexNotReady unless the check passes in `view`, where the index has `status`."""
+        if self._passes(status, stored := await view.get(self._index.defaults_key)):
+            return
+        current = await self._reads.get_many([self._index.status_keys[0], self._index.defaults_key])
+        if current[0] and _stamp(current[0].value, current[1]) == _stamp(status, stored):
+            await self.require(status, None)
+            return
+        cursor: bytes | None = self._index.records[0]  # a repair may have followed the snapshot
+        while cursor is not None:
+            _, cursor = await self._scan(view, cursor, None)
+
+    async def run(self, *, records_later: bool = False) -> AsyncIterator[tuple[int, int]]:
+        """Check the records if necessary, and yield (done, total). Raises IndexNotReady at the first unlisted one."""
+        index, known = self._index, self.known
+        status, stored = await self._reads.get_many([index.status_keys[0], index.defaults_key])
+        if status is None:
+            return
+        if not self._passes(status.value, stored):
+            start, end = index.records
+            if known.refused is not None:  # so that a refused program doesn't read all records for each call
+                await self._require_listed(self._reads, await self._reads.get_many([known.refused]))
+            total, done = await self._reads.count(start=start, end=end), 0
+            end = await self._reads.end_of_keys(start=start, end=end)  # ascending keys could outrun the check
+            cursor: bytes | None = start
+            while cursor is not None:
+                count, cursor = await self._scan(self._reads, cursor, end)
+                yield (done := done + count), max(done, total)
+            known.checked = _stamp(status.value, stored)
+        known.status, known.refused = status.value, None
+        if index.defaults not in (recorded := _recorded(stored)):
+            record = partial(self._record, [*recorded, index.defaults][-RECORDED_MAX:], status.value, stored)
+            if records_later:  # a lookup must not wait for a write
+                finish_later(self._client, index.defaults_key, record)
+            else:
+                with suppress(PermissionDenied, DiskFull):
+                    await record()
+
+    def _passes(self, status: bytes, stored: KeyValue | None) -> bool:
+        """Return whether any client has recorded these defaults in `stored`, or this one has checked them since."""
+        return self._index.defaults in _recorded(stored) or self.known.checked == _stamp(status, stored)
+
+    async def _run_for_calls(self) -> None:
+        """Take all steps, and leave an error for the calls that wait."""
+        try:
+            async for _ in self.run(records_later=True):
+                pass
+        except Exception as error:  # the program's codec may raise any
+            self.known.error = error
+        else:  # not before, because the calls that have waited for the last check may not have resumed yet
+            self.known.error = None
+
+    async def _scan(self, source: Source, start: bytes, end: bytes | None) -> tuple[int, bytes | None]:
+        """Check one page of records. Return its length, and where to continue."""
+        page = await source.list(start=start, end=end or self._index.records[1], limit=STEP_RECORDS)
+        await self._require_listed(source, page.items)
+        return len(page.items), page.cursor
+
+    async def _require_listed(self, source: Source, records: Sequence[KeyValue | None]) -> None:
+        """Raise IndexNotReady if one of `records` lacks an indexed field, and has neither its entry nor a mark.
+
+        A repair adds the entry before it clears the mark, so the entries are read again after the marks.
+        """
+        index = self._index
+        lacking = [each for each in records if each and may_take_default(index, each)]
+        if not (suspects := await self._unlisted(source, lacking)):
+            return
+        if marks := await self._registry.read(since=source._revisions() if isinstance(source, Snapshot) else None):
+            keys, span = {*marks.keys}, marks.span
+            suspects = [each for each in suspects if each.key not in keys and not (span and contains(span, each.key))]
+        if not (suspects := await self._unlisted(source, suspects)):
+            return
+        status, *current = await source.get_many([index.status_keys[0], *[each.key for each in suspects]])
+        for before, now in zip(suspects, current, strict=True):
+            if status and now and now.version == before.version:
+                self.known.refused = now.key
+                raise IndexNotReady(
+                    f"{index} lists key {index.schema.short_key(now.key)!r:.200} under a former default of a field "
+                    "that it lacks: restore that default, or call check_indexes(repair=True) once all programs have "
+                    "the new one" + ". Then take a new snapshot" * isinstance(source, Snapshot)
+                )
+
+    async def _unlisted(self, source: Source, records: list[KeyValue]) -> list[KeyValue]:
+        """Return those of `records` that are valid, and have no entry."""
+        found = await examine(source, self._index, records)
+        return [each for each in records if each.key in found.missing or each.key in found.duplicates]
+
+    async def _record(self, recorded: list[bytes], status: bytes, stored: KeyValue | None) -> None:
+        """Store `recorded`, unless the index was dropped or `stored` was replaced during the check."""
+        index = self._index
+        current = await self._reads.get(index.status_keys[0])
+        if current and current.value[:TOKEN_BYTES] == status[:TOKEN_BYTES]:
+            version = stored.version if stored else 0
+            unchanged = [Condition(current.key, current.value), Condition(index.defaults_key, None, version)]
+            await self._registry.write([Put(index.defaults_key, b" ".join(recorded))], unchanged)
+
+
+async def withdraw_other_defaults(tx: Transaction, index: StoredIndex) -> bool:
+    """Record that `tx` lists records under the defaults of this class. Return whether others were recorded."""
+    stored = await tx.get(index.defaults_key)
+    if index.defaults in (recorded := _recorded(stored)):
+        await tx.put(index.defaults_key, index.defaults)  # the new version ends the checks of other classes
+    elif stored is None or stored.value != _UNCHECKED + index.defaults:
+        await tx.put(index.defaults_key, _UNCHECKED + index.defaults)
+    return recorded != [index.defaults]
+
+
+def _recorded(stored: KeyValue | None) -> list[bytes]:
+    """Return the defaults that the value of `defaults_key` lists."""
+    return [] if stored is None or stored.value.startswith(_UNCHECKED) else stored.value.split()
+
+
+def _stamp(status: bytes, stored: KeyValue | None) -> tuple[bytes, int]:
+    """Return what a check remains valid for: one build of the index, and one version of `defaults_key`."""
+    return status[:TOKEN_BYTES], stored.version if stored else 0

@@ -1,1 +1,0 @@
-"""The unreplicated state behind watches and leases: parked polls, and the lease clock of a leader."""

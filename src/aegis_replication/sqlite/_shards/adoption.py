@@ -1,0 +1,192 @@
+"""A leader's check of data that was written without `shard_by`, or under another one.
+
+The rows are scanned in steps, between commands. Those commands must be checked, which needs a stored declaration. So
+the first of them stores it with a mark, which says that older rows may break it. Only a leader that has scanned all
+rows in its own tenure removes the mark. A command that repairs a fault runs unchecked, and removes the declaration.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._base.sqlite_files import error_code
+from aegis_replication._base.timed_thread import record_progress
+from aegis_replication._core.protocol.status import BROKEN_RULES
+from aegis_replication._core.transactions.commands import NEEDS_ALL_SHARDS
+from aegis_replication.errors import CommandFailed
+from aegis_replication.sqlite._connection import read_plainly
+from aegis_replication.sqlite._recording import RecordingConnection
+from aegis_replication.sqlite._shards.declaration import Declaration, is_unchecked, read_stored
+from aegis_replication.sqlite._shards.faults import WHOLE, Fault, refusal_of, unscanned_faults
+from aegis_replication.sqlite._shards.generated_ids import id_ranges, turn_of
+from aegis_replication.sqlite._shards.halves import Halves
+from aegis_replication.sqlite._shards.schema import Schema
+from aegis_replication.sqlite._shards.table_scan import TableScan
+from aegis_replication.state_machine._adoption import Findings, Tenure
+from aegis_replication.storage_engine import StorageEngine
+
+_STEP_PAGES: Final = 20
+_FAILS: Final = "the data can't be checked against shard_by, because SQLite can't read a table"
+_WAITS: Final = "the check of the data against shard_by waits for a split or a transaction"
+
+
+class Adoption:
+    """The Adopter of one engine. Without a node, nothing calls `advance`, and the first command checks the data."""
+
+    db: RecordingConnection  # the writer
+    _schema: Schema  # as committed
+
+    def __init__(
+        self, engine: StorageEngine, declaration: Declaration, halves: Halves, rule_kinds: frozenset[str]
+    ) -> None:
+        self._engine, self._declaration, self._halves, self.rule_kinds = engine, declaration, halves, rule_kinds
+        self.findings = Findings()
+        self.is_pending = False  # whether the committed rows aren't known to follow the class's declaration
+        self._version = -1  # of the schema
+        self._scans: dict[str, TableScan] = {}
+        self._is_stale = False  # whether a repair may have changed rows that those have passed
+        self._strays: list[Fault] = []  # from the scans, or else from the last complete ones
+        self._faults: list[Fault] = []  # all that are known
+
+    # --- before a dry run ---
+
+    def advance(self, tenure: Tenure, *, may_scan: bool) -> None:
+        """Check a bounded part of the data, and update `findings`."""
+        try:
+            self._follow_schema(tenure)
+            if self.is_pending and not may_scan:
+                self.findings = Findings(tenure, True, self._describe_faults() or _WAITS)
+                return
+            is_complete = not self.is_pending or self._scan()
+            self._faults = unscanned_faults(self.db, self._schema, self._declaration) + self._strays
+            self.findings = self._conclude(tenure, is_complete=is_complete)
+        except sqlite3.DatabaseError as error:  # a damaged table fails only the commands that use it
+            self.findings = Findings(tenure, True, f"{_FAILS} (code {error_code(error)})")
+
+    def _follow_schema(self, tenure: Tenure) -> None:
+        """Begin anew in another tenure, or after a change of the schema."""
+        [(version,)] = self.db.own("pragma schema_version")
+        if tenure != self.findings.tenure:
+            self._version, self._strays, self._faults = -1, [], []
+        if version != self._version:
+            is_marked = is_unchecked(partial(read_plainly, self.db))
+            self._schema = Schema(self.db, self._declaration, is_whole=is_marked or self._is_alone)
+            self.is_pending = is_marked or not _follows_stored(self._schema)
+            self._version, self._scans, self._is_stale = version, {}, False
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether there is no other shard."""
+        return self._engine.replica.tokens == WHOLE
+
+    def _scan(self) -> bool:
+        """Read the next pages, and return whether the scans now cover all rows."""
+        # Stale scans run to their end, or frequent repairs could keep the last faults from being withdrawn.
+        if self._is_stale and all(scan.is_done for scan in self._scans.values()):
+            self._scans, self._is_stale = {}, False
+        pages = _STEP_PAGES
+        for name, table in self._schema.tables.items():
+            if table.column or (table.is_shared and not self._is_alone):
+                scan = self._scans.setdefault(name, TableScan(table, self._engine.replica))
+                while pages and not scan.is_done:
+                    scan.advance(self.db)
+                    pages -= not scan.is_done
+                    record_progress()
+        found = [fault for scan in self._scans.values() for fault in scan.strays.faults()]
+        if (is_done := all(scan.is_done for scan in self._scans.values())) or found:
+            self._strays = found
+        return is_done and not self._is_stale
+
+    def _conclude(self, tenure: Tenure, *, is_complete: bool) -> Findings:
+        """Return the findings so far."""
+        if not is_complete:
+            rows = sum(scan.row_count for scan in self._scans.values())
+            return Findings(tenure, True, self._describe_faults() or self._describe_progress(), scanned_rows=rows)
+        if self._faults or not self.is_pending:
+            return Findings(tenure, False, self._describe_faults(), not self.is_pending)
+        hashes = [(scan.table.name, scan.hash) for scan in self._scans.values() if scan.table.is_shared]
+        return Findings(tenure, tenure.can_store, "", False, (*hashes,), () if self._is_alone else self._id_ranges())
+
+    def _id_ranges(self) -> tuple[tuple[str, int, int], ...]:
+        """Return the ranges of each table's generated ids: the present ones, and the next."""
+        turn = turn_of(self._engine.replica.shard, self._halves.recoveries)
+        return tuple(
+            (f"{table.name}({table.id_column})", lowest, highest)
+            for table in self._schema.tables.values()
+            if table.counts_ids
+            for lowest, highest in id_ranges(self.db, table, turn)
+        )
+
+    def _describe_faults(self) -> str:
+        """Return the known faults without any key; "" if there are none."""
+        return f"{BROKEN_RULES}: {'; '.join(fault.text for fault in self._faults)}" if self._faults else ""
+
+    def _describe_progress(self) -> str:
+        """Return how far the scans are."""
+        scans = self._scans.values()
+        done, rows = sum(scan.is_done for scan in scans), sum(scan.row_count for scan in scans)
+        return f"the data is being checked against shard_by: {rows:,} rows so far, and {done} of {len(scans)} tables"
+
+    # --- in a recording ---
+
+    def store(self) -> None:
+        """Store the declaration without a mark, if the data has passed."""
+
+        def store(_: object) -> None:
+            """Make the steps of a handler."""
+            self._store_declaration()
+            self.db.mark_declaration(is_unchecked=False)
+
+        if self.is_pending and not self.findings.obstacle:
+            self.db.serve(store, None)
+
+    def prepare(self, *, has_keys: bool) -> bool:
+        """While `is_pending`: return whether the next handler is checked. Raises CommandFailed if it must not run."""
+        if self._faults and has_keys:
+            raise refusal_of(self._faults, "the data")
+        if not self._faults:
+            self._store_declaration()
+        return not self._faults
+
+    def _store_declaration(self) -> None:
+        """Store the class's declaration, unless an earlier entry or command has. Unchecked data gets the mark."""
+        db, schema = self.db, self._schema
+        if not _follows_stored(schema) and read_stored(partial(read_plainly, db)) == schema.stored:
+            db.store_declaration(schema.declaration)
+            db.mark_declaration(is_unchecked=bool(self.findings.obstacle))
+
+    def repair(self, handle: Callable[[], Any]) -> Any:
+        """Return the result of a handler that nothing checks, and have the data checked again."""
+        db = self.db
+        if read_stored(partial(read_plainly, db)) is not None:
+            db.store_declaration(None)
+        checksum, result = db.triggers.total, handle()
+        self._is_stale |= db.triggers.total != checksum
+        self.findings = self.findings._replace(is_due=True)
+        return result
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Around a checked command without keys: note how it may change the findings."""
+        if self.is_pending or self._faults:
+            self.findings = self.findings._replace(is_due=True)
+        try:
+            yield
+        except CommandFailed as error:
+            if error.kind == NEEDS_ALL_SHARDS:  # entry format 15 lets it through
+                self.hash_again()
+            raise
+
+    def hash_again(self) -> None:
+        """Note that a command may write shared tables."""
+        self._scans = {name: scan for name, scan in self._scans.items() if not scan.table.is_shared}
+
+
+def _follows_stored(schema: Schema) -> bool:
+    """Return whether there is a stored declaration, and the class's moves none of its tables."""
+    stored = schema.stored
+    return stored is not None and all(
+        table.placement.agrees(stored[name]) for name, table in schema.tables.items() if name in stored
+    )

@@ -1,0 +1,144 @@
+"""ShardRules, through which each request of an engine with `shard_by` passes."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from threading import get_ident
+from typing import Any, Final, TypeAlias
+
+from aegis_replication._core.engines.shards.batches import READING_BATCH
+from aegis_replication.errors import CommandFailed
+from aegis_replication.sqlite._connection import run_to_end, running
+from aegis_replication.sqlite._recording import Mark, RecordingConnection
+from aegis_replication.sqlite._shards.adoption import Adoption
+from aegis_replication.sqlite._shards.batches import SEVERAL_KEYS
+from aegis_replication.sqlite._shards.declaration import Declaration
+from aegis_replication.sqlite._shards.faults import BAD_SCHEMA, MISPLACED_ROW, WHOLE, faults_of, refusal_of
+from aegis_replication.sqlite._shards.generated_ids import REPEATING_ID
+from aegis_replication.sqlite._shards.halves import Halves
+from aegis_replication.sqlite._shards.own_rows import FOREIGN_READ, OwnRows
+from aegis_replication.sqlite._shards.schema import Schema
+from aegis_replication.sqlite._shards.sizing import estimate_sizes
+from aegis_replication.sqlite._shards.write_check import VARYING_ROW, WriteCheck
+from aegis_replication.state_machine._shard_keys import key_paths, keys_of
+from aegis_replication.storage_engine import StorageEngine
+
+Handler: TypeAlias = Callable[[Any], Any]
+
+RULE_KINDS: Final = frozenset(
+    (BAD_SCHEMA, MISPLACED_ROW, REPEATING_ID, VARYING_ROW, FOREIGN_READ, SEVERAL_KEYS, READING_BATCH)
+)
+"""The kinds of CommandFailed by which the rules refuse a request, however it is sent."""
+
+
+class ShardRules:
+    """The rules of one engine. `command` and `query` run within the request's savepoint or snapshot."""
+
+    _db: RecordingConnection  # the writer
+    _own_rows: OwnRows  # its guard
+    _writes: WriteCheck
+    _command: object  # that is running
+    _mark: Mark  # of its start
+
+    def __init__(self, engine: StorageEngine, declaration: Declaration) -> None:
+        self._engine, self.declaration = engine, declaration
+        self._schema: Schema | None = None  # of the writer, while that is known to be the committed one
+        self.halves = Halves(self.read_schema)
+        self.adoption = Adoption(engine, declaration, self.halves, RULE_KINDS)
+
+    def open(self, db: RecordingConnection) -> None:
+        """Continue with another writer."""
+        self._db, self._schema, self._own_rows = db, None, OwnRows(db, self._engine.replica.strategy == "hash")
+        self.halves.forget()
+        self.adoption.db = db
+        self._writes = WriteCheck(
+            self._engine, db, self._own_rows, self.declaration, self.halves, self._settle, self.rewind
+        )
+
+    def forget_schema(self) -> None:
+        """Note that the writer's last transaction has changed the schema, or has tried to."""
+        self._schema = None
+
+    def read_schema(self, db: Any) -> Schema:
+        """In any thread: return a connection's tables, placed as they are once the class's declaration is stored."""
+        return Schema(db, self.declaration, is_whole=self._engine.replica.tokens == WHOLE)
+
+    def _settled_schema(self) -> Schema:
+        """In a recording: return the writer's tables, and store their declaration. Raises CommandFailed for faults."""
+        if self._schema is None or self._db.has_changed_schema:
+            self._schema = None
+            self._schema = self._settle("the database")
+            self._writes.learn(self._schema)
+        return self._schema
+
+    def _settle(self, subject: str, new: Collection[str] = ()) -> Schema:
+        """Check the writer's tables, of which the `new` ones are scanned, and store their declaration if it differs."""
+        db, schema = self._db, self.read_schema(self._db)
+        if faults := faults_of(db, schema, self.declaration, self._engine.replica, new):
+            raise refusal_of(faults, subject)
+        if schema.declaration != schema.stored:
+            db.store_declaration(schema.declaration)
+        return schema
+
+    def _schema_for(self, command: object) -> Schema | None:
+        """Return the tables whose rules a command must follow; None if it may repair data that has never met them."""
+        if self.adoption.is_pending and not self.adoption.prepare(has_keys=bool(key_paths(type(command)))):
+            return None
+        try:
+            return self._settled_schema()
+        except CommandFailed:
+            if key_paths(type(command)):
+                raise
+        if (schema := Schema(self._db)).stored is None:
+            return None
+        self._writes.learn(schema)
+        return schema
+
+    def command(self, handler: Handler, command: object) -> Any:
+        """Return the result of a command's handler. Raises CommandFailed if a split could change what it does."""
+        db = self._db
+        if not db.can_edit_schema:  # entry format 15
+            return handler(command)
+        self._mark, self._command = db.mark(), command
+        if (schema := self._schema_for(command)) is None:
+            return self.adoption.repair(partial(run_to_end, handler, command))
+        if key_paths(type(command)):
+            keys = keys_of(command)
+            return self._writes.run(command, keys, partial(self._own_rows.run, schema, handler, command, keys))
+        if self.halves.pruned_to is not None:
+            handler = partial(self.halves.command, db, schema, partial(run_to_end, handler))
+        with self.adoption.watching():
+            return self._writes.run(command, None, partial(run_to_end, handler, command))
+
+    def agree(self, others: Sequence[bytes], run: Callable[[], Any]) -> tuple[Any, bytes]:
+        """Call `run`, whose command may write shared tables. Return its result, and its checksum of those."""
+        self.adoption.hash_again()
+        return self._writes.agree(others, run)
+
+    def rewind(self) -> None:
+        """Undo all that the running command has done, so that its handler can run again."""
+        self._writes.restart(self._undo)
+
+    def _undo(self) -> None:
+        """Return to the state in which the running command's handler has begun."""
+        self._db.rewind(self._mark)
+        self._schema_for(self._command)
+
+    def query(self, handler: Handler, query: object) -> Any:
+        """In a reader: return the result of a query's handler. Raises CommandFailed if a split could change it."""
+        if not key_paths(type(query)):
+            if (shown := self.halves.shown) is None:
+                return handler(query)
+            run = partial(run_to_end, handler, query)
+            return self.halves.query(running[get_ident()], self._engine.replica.strategy, shown, run)
+        db, keys = running[get_ident()], keys_of(query)
+        guard = db.guard if isinstance(db.guard, OwnRows) else OwnRows(db, self._engine.replica.strategy == "hash")
+        return guard.run(guard.current_schema(self.read_schema), handler, query, keys)
+
+    def prune(self, after: Any) -> Any:
+        """In a recording: delete some rows of the other half, and return the next position or None."""
+        return self.halves.prune(self._db, self._engine.replica, after)
+
+    def sizes(self) -> Iterator[tuple[bytes, int]]:
+        """In a reader: yield a sample of the keys, with the bytes that each stands for."""
+        db = running[get_ident()]
+        return estimate_sizes(db, self.read_schema(db))

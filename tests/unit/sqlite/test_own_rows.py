@@ -1,0 +1,394 @@
+"""With `shard_by`, a request with keys is refused if the rows of other keys could change its outcome."""
+
+import contextlib
+import sqlite3
+import uuid
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.sqlite._shards import rewriting, table_uses
+from aegis_replication.sqlite._shards.declaration import Placement
+from aegis_replication.sqlite._shards.own_rows import OwnRows
+from tests.support import variants
+from tests.support.keyed_sql import Pair, Read, ReadAll, Shard, Write, WriteAll, declared
+from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
+
+SCHEMA = """create table plans (title text primary key); insert into plans values ('free');
+create table users (name text primary key, mail text collate nocase, plan text references plans);
+create index by_mail on users (mail);
+create table notes (id integer primary key autoincrement, name text references users, n int, body text,
+    unique (name, id), unique (name, n));
+create table tags (name text, note int, tag text, foreign key (name, note) references notes (name, id));
+create index by_note on tags (name, note);
+create table feed (event text primary key);
+create view totals (who, total) as select name, sum(n) from notes group by name;
+create view everything as select * from totals join users on who = name;
+create virtual table words using fts5(body, content=notes);
+create trigger i after insert on notes begin insert into words (rowid, body) values (new.id, new.body); end;
+create trigger d after delete on notes begin
+    insert into words (words, rowid, body) values ('delete', old.id, old.body); end
+"""
+Notes = declared(SCHEMA, {"plans": None, "users": "name", "notes": "name", "tags": "name"}, local_tables=["feed"])
+FILL = (
+    "insert into users values (?1, ?1 || '@x', 'free')",
+    "insert into notes (name, n, body) values (?1, 1, 'tea'), (?1, 2, 'cake')",
+    "insert into tags select name, id, 'red' from notes where name = ?1 and n = 1",
+)
+
+PROVEN = """select * from users where name = ?1
+select * from users where ?1 == "name" and mail like '%x' and plan between 'a' and 'z'
+select * from main.users as u indexed by by_mail where (u.name is ?1) and mail > ''
+select main.users.mail from users where main.users.name in (?1, ?1)
+select n from notes where (name = ?1 and n = 1) or (n = 2 and name = ?1)
+select n from notes where (name, n) = (?1, 1)
+select n from notes where (notes.name, notes.n) in (values (?1, 1), (?1, 2))
+select n from notes where name in (select 1 from (select 1) where 1!=1) and ?1 not null
+select rowid > 0, * from notes where name = ?1 order by rowid
+select u.mail, p.title from users u join plans p on p.title = u.plan where u.name = ?1
+select distinct u.name, t.tag from users as u left join tags as t on t.name = u.name where u.name = ?1
+select mail, body from notes join users using (name) where name = ?1
+select mail, body from users natural left join notes where name = ?1
+select body, tag from notes left outer join tags on tags.note = notes.id where notes.name = ?1
+select body, tag from tags, notes where notes.id = note and tags.name = ?1
+select mail, tag from users left join (notes join tags on note = id) on notes.name = users.name where users.name = ?1
+select tag from (select id as k from notes where name = ?1 limit 1) first left join tags on first.k = tags.note
+select tag from tags where note in (select id from notes where name = ?1)
+select n from notes where name = ?1 and id in (select note from tags)
+select (select count(*) from notes where notes.name = users.name) from users where name = ?1
+select count(*) from plans where ?1 in (select name from users)
+select total from totals where who = ?1
+select name, count(*) from (select name from notes) where name = ?1
+with m as (select * from notes where name = ?1) select n from m, (users u join plans on 1) where u.name = m.name
+with m as (select name from users where name = ?1) select n from notes where name in m
+select n from notes join (values (?1)) v on v.column1 = name
+with users as (select 1 as name) select name, ?1 from users
+with recursive c(i) as (select 1 union all select n + 1 from c, notes where n = i and name = ?1) select max(i) from c
+select n, sum(n) over w from notes where name = ?1 window w as (order by n), v as (order by body)
+select mail is not distinct from name, 'from users' from [users] where name = ?1 -- from notes
+select mail from users where name = ?1 union all select body from notes where name = ?1
+update users set mail = 'x' where name = ?1 and exists (select 1 from notes n where n.name = users.name) returning name
+update tags as t set tag = body from notes where notes.name = ?1 and t.note = notes.id returning tag
+delete from notes where name = ?1 and n = (select max(n) from notes where name = ?1) returning n""".splitlines()
+NAMED = """select total, mail from everything where name = ?1
+select name, n from (select name, lower(body), n from notes) where name = ?1
+select tag from tags where exists (select 1 from notes where id = tags.note and notes.name = ?1)
+select n from notes where name = ?1 and id not in (select note from tags)
+select body, tag from tags right join notes on note = id where notes.name = ?1""".splitlines()
+BY_KEY = """select r from (select name, row_number() over (partition by name order by n) r from notes) where name = ?1
+select r from (select name, sum(n) over (w order by n) r from notes window w as (partition by n, id)) where name = ?1
+select c from (select notes.name, count(*) c from notes join tags on note = id group by id) where name = ?1
+select c from (select name as who, count(*) c from notes group by who) where who = ?1
+select c from (select name, count(*) c from (select * from notes) group by 1) where name = ?1
+select c from (select name, max(n, 2), (select count(*) from plans) c from notes) where name = ?1""".splitlines()
+MIXING_KEYS = """select count(*) from users where ?1 not null
+select r from (select name, rank() over (order by name desc) as r from users) where name = ?1
+select r from (select name, count(*) filter (where 1) over () as r from users) where name = ?1
+select r from (select name, count(*) over w as r from users window w as (partition by plan)) where name = ?1
+select r from (select *, rank() over (partition by body order by id desc) r from (select * from notes)) where name = ?1
+select c from (select name, min(id) + 1 as c from notes) where name = ?1
+select c from (select name, min(id), count(*) c from notes group by body) where name = ?1
+select count(*) from users right join notes on notes.name = ?1 and users.name = ?1
+select count(*) from users full join plans on users.name = ?1
+select count(*) from notes where exists (select count(*) from plans where notes.name = ?1)
+select count(*) from notes where exists (select 1 from plans where notes.name = ?1 union select 1)""".splitlines()
+UNNAMED = """select tag from tags cross join users on tags.name = users.name where mail = ?1 || '@x'
+select count(*) from users where mail = ?1 || '@x'
+select name from users where mail = 'ann@x' and ?1 not null
+select name from users where name >= ?1 order by name limit 1
+update users set plan = null where mail = ?1 || '@x' returning name
+delete from tags where name || '' = ?1 returning tag""".splitlines()
+READING_OTHERS = """select count(*) from users where name > ?1
+select count(*), ?1 from 'users'
+select sum(total), ?1 from totals
+select (select count(*) from tags) from users where name = ?1
+select count(*), ?1 from plans p, (plans join users on 1)
+select count(*) from users left join notes on users.name = ?1
+select count(*) from users where name = ?1 or plan = 'free'
+select count(*) from users where not name = ?1
+select count(*) from users where 0 between 0 and name = ?1 = 0
+select count(*) from users where case when 1 and name = ?1 and 1 then 1 else 1 end
+select n from (select name, n from notes order by name desc limit 3) where name = ?1
+select rank from (select name, rank() over (order by name desc) as rank from users) where name = ?1
+select total from (select min(name) as least, name, count(*) as total from notes) where name = ?1 or 1
+select ?1 from plans where ('bob', 'bob@x', 'free') in users
+insert into notes (name, n) select ?1, count(*) + 9 from users
+update tags set tag = (select count(*) from totals) where name = ?1
+update tags set tag = mail from users where tags.name = ?1 and mail = 'bob@x'
+update users set mail = ?1""".splitlines()
+
+
+@pytest.fixture(scope="module")
+def shard(tmp_path_factory):
+    """The rows of ann, with the notes 1 and 2, of bob and of cy. Tests leave them as they are."""
+    if sqlite3.sqlite_version_info < (3, 39):
+        pytest.skip("RIGHT JOIN needs SQLite 3.39")
+    with filled(tmp_path_factory.mktemp("notes"), "ann", "bob", "cy") as opened:
+        yield opened
+
+
+def filled(path, *keys, strategy="hash"):
+    shard = Shard(path, Notes, strategy)
+    for key in keys:
+        for sql in FILL:
+            shard(Write(key, sql))
+    return shard
+
+
+def refusal_of(sql):
+    """Return the kind of a statement's refusal. That is MisplacedRow if it could change the rows of other keys."""
+    return "MisplacedRow" if sql.startswith(("update", "delete")) and "name = ?1" not in sql else "ForeignRead"
+
+
+def requests(key, sql, values=None):
+    """Return a command with a statement, and a query too unless that writes."""
+    return [kind(key, sql, values) for kind in ((Write, Read) if sql.startswith(("select", "with")) else (Write,))]
+
+
+@pytest.fixture
+def tried(monkeypatch):
+    """The statements that were tried before they ran."""
+    found, real = [], OwnRows._try
+    monkeypatch.setattr(
+        OwnRows, "_try", lambda guard, plan, sql, *rest: (found.append(sql), real(guard, plan, sql, *rest))
+    )
+    return found
+
+
+@pytest.mark.parametrize("sql", PROVEN, ids=range(len(PROVEN)))
+def test_statement_whose_text_confines_its_tables_runs_once(shard, tried, sql):
+    for key in "ann", "nobody":
+        for request in requests(key, sql):
+            assert shard.outcome(request) == shard.plainly(sql, [key])
+
+    assert not tried
+
+
+@pytest.mark.parametrize("sql", NAMED, ids=range(len(NAMED)))
+def test_statement_that_names_the_key_may_find_nothing(shard, sql):
+    for key in "ann", "nobody":
+        for request in requests(key, sql):
+            assert shard.outcome(request) == shard.plainly(sql, [key])
+
+
+@pytest.mark.parametrize("sql", UNNAMED, ids=range(len(UNNAMED)))
+def test_statement_that_does_not_name_the_key_is_refused_whatever_it_finds(shard, sql):
+    assert {shard.outcome(each) for key in ("ann", "nobody") for each in requests(key, sql)} == {refusal_of(sql)}
+
+
+@pytest.mark.usefixtures("shard")
+def test_statement_that_mixes_keys_is_refused_in_a_shard_that_holds_only_its_key(tmp_path):
+    with filled(tmp_path, "ann") as alone:
+        for sql in MIXING_KEYS:
+            assert [alone.outcome(each) for each in requests("ann", sql)] == ["ForeignRead"] * 2, sql
+
+
+def test_windows_and_groups_within_one_key_pass_the_key_on(shard):
+    for sql in BY_KEY:
+        assert shard.outcome(Read("ann", sql)) == shard.plainly(sql, ["ann"]), sql
+
+
+@pytest.mark.parametrize("sql", READING_OTHERS, ids=range(len(READING_OTHERS)))
+def test_statement_that_other_keys_rows_would_change_is_refused(shard, sql):
+    assert [*{str(shard.outcome(request)) for request in requests("ann", sql)}] == [refusal_of(sql)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "own", "foreign", "unknown"),
+    [
+        ("select body from notes where id = ?", 1, 3, 99),
+        ("select count(*) from notes where rowid = ? and body = 'none'", 1, 3, 99),
+        ("select body from notes where id in (1, ?)", 2, 3, 99),
+        ("select tag from tags where note = ?", 2, 3, 99),
+        ("select exists (select 1 from notes where id = ?)", 1, 3, 99),
+        ("select mail from users where name = ?", "ann", "bob", "none"),
+        ("select mail from users where name in ('ann', ?)", "ann", "bob", "none"),
+        ("select n from notes where name in (select value from json_each(?))", '["ann"]', '["bob"]', '["ann", "x"]'),
+        ("update notes set n = 7 where id = ?", 1, 3, 99),
+        ("delete from tags where tag = 'red' and note = ?", 1, 3, 99),
+    ],
+)
+@pytest.mark.promise("With `shard_by`, a request with keys uses only")
+def test_foreign_row_and_unknown_one_get_the_same_refusal(shard, sql, own, foreign, unknown):
+    messages = set()
+    for request in *requests("ann", sql, [foreign]), *requests("ann", sql, [unknown]):
+        with pytest.raises(
+            aegis.CommandFailed, match=rf"{refusal_of(sql)}: .* compare \w+.name with the key"
+        ) as caught:
+            shard(request)
+        messages.add(caught.value.message.partition(" ")[2])
+
+    assert len(messages) == 1
+    assert all(shard.outcome(each) == shard.plainly(sql, [own]) for each in requests("ann", sql, [own]))
+
+
+@pytest.mark.parametrize(
+    ("condition", "values"),
+    [("n = ? and name = ?", [1, "new"]), ("n = ?2 and name = ?1", ["new", 1]), ("name = :who", {"who": "new"})],
+)
+def test_each_kind_of_parameter_names_the_key(shard, tried, condition, values):
+    for request in requests("new", f"select * from notes where {condition}", values):
+        assert shard.outcome(request) == []
+
+    assert not tried
+
+
+def test_key_does_not_read_the_rows_of_another_that_a_collation_takes_for_it(tmp_path):
+    with Shard(tmp_path, declared("create table t (k text collate nocase)", {"t": "k"})) as shard:
+        assert shard.outcome(Read("ann", "select * from t where k = ?1")) == []
+
+        shard(Write("ANN", "insert into t values (?1)"))
+
+        assert shard.outcome(Read("ann", "select * from t where k = ?1")) == "ForeignRead"
+
+
+def test_text_that_a_column_converts_to_another_key_does_not_name_the_key(tmp_path):
+    with Shard(tmp_path, declared("create table t (k numeric)", {"t": "k"})) as shard:
+        kept, converted = ["7", "-7", str(2**63 - 1), "10.0.0.1", "x"], ["007", "1e1", " 7", "7.0", str(2**63)]
+
+        outcomes = [shard.outcome(Read(key, "select * from t where k = ?1")) for key in kept + converted]
+
+        assert outcomes == [[]] * 5 + ["ForeignRead"] * 5
+
+
+def test_digits_of_a_uuid_name_its_key(tmp_path, tried):
+    own, other = uuid.UUID(int=1), uuid.UUID(int=2)
+    with Shard(tmp_path, declared("create table t (k char(32))", {"t": Placement("uuid", "k")})) as shard:
+        assert shard.outcome(Read(str(own), "select * from t where k = ?", [own.hex])) == []
+        assert shard.outcome(Read(str(own), "select * from t where k = ?", [other.hex])) == "ForeignRead"
+        assert not tried
+
+
+@pytest.mark.parametrize(("strategy", "outcome"), [("hash", [(2,)]), ("range", "ForeignRead")])
+def test_rows_with_the_same_hash_tag_are_own_only_if_a_split_keeps_them_together(tmp_path, strategy, outcome):
+    with filled(tmp_path, "{a}1", "{a}2", "b", strategy=strategy) as shard:
+        assert shard.outcome(Read("{a}1", "select count(*) from users where name in ('{a}1', '{a}2')")) == outcome
+
+
+def test_refusal_stands_even_if_the_handler_catches_it(shard):
+    def count(engine):
+        with contextlib.suppress(Exception):
+            return engine.db.execute("select count(*) from users").fetchall()
+
+    assert shard.outcome(Read("ann", count)) == shard.outcome(Write("ann", count)) == "ForeignRead"
+
+
+def test_each_row_of_executemany_is_checked(shard):
+    def rename(*ids):
+        return Write("ann", lambda it: it.db.executemany("update notes set body = '' where id = ?", zip(ids)).rowcount)
+
+    assert shard.outcome(rename(1, 2)) == 2
+    assert shard.outcome(rename(1, 99)) == "MisplacedRow"
+
+
+def test_recording_holds_only_the_handlers_own_statements(tmp_path, tried):
+    statements = [
+        "insert into notes (name, n) values ('ann', 3)",
+        "insert into notes (name, n) select 'ann', 4 where not exists (select 1 from everything where name = 'ann')",
+        "update notes set body = last_insert_rowid() where name = 'ann' and id not in (select note from tags)",
+    ]
+    with filled(tmp_path, "ann", "bob") as shard:
+        shard(Write("ann", lambda engine: [engine.db.execute(each).rowcount for each in statements]))
+
+        assert tried == statements[1:]
+        assert [step[0] for step in msgspec.msgpack.decode(shard.recording)[-1][0]] == statements
+        assert shard.plainly("select id, body from notes where n > 2") == [(5, "5")]
+
+
+@pytest.mark.parametrize(
+    ("sql", "reason"),
+    [
+        ("select rowid from words where words match 'tea'", "mixes all keys"),
+        ("select count(*) from words_docsize", "mixes all keys"),
+        ("select seq from sqlite_sequence", "mixes all keys"),
+        ("insert into words (rowid, body) values (99, 'x')", "mixes all keys"),
+        ("select * from feed", "may only insert into feed"),
+        ("delete from feed", "may only insert into feed"),
+        ("insert into feed values ('x') on conflict do update set event = 'y'", "may only insert into feed"),
+    ],
+)
+def test_use_in_which_no_guard_could_see_other_keys_is_refused(shard, sql, reason):
+    with pytest.raises(aegis.CommandFailed, match=reason):
+        shard(Write("ann", sql))
+
+
+def test_command_with_a_key_inserts_into_a_local_table_and_replaces_its_own_row(shard):
+    assert shard.outcome(Write("new", "insert into feed values (?1)")) == []
+    assert shard.outcome(Write("new", "replace into users values (?1, '', null)")) == []
+
+
+@pytest.mark.parametrize("start", ["select", "update users set mail ="])
+@pytest.mark.parametrize("others", ["", "(select 1 from tags where name = ?1) + "])
+def test_table_that_only_the_authorizer_finds_is_refused(shard, monkeypatch, start, others):
+    sql = f"{start} {others}(select count(*) from tags /* missed */) where ?1 = {'name' if '=' in start else '1'}"
+    missed = sql.index("tags /*")
+    monkeypatch.setattr(rewriting, "uses", lambda text: (use for use in table_uses.uses(text) if use.start != missed))
+
+    with pytest.raises(aegis.CommandFailed, match="uses tags in a way that can't be checked"):
+        shard(Write("ann", sql))
+
+
+@pytest.mark.parametrize(
+    ("sql", "values", "message"),
+    [
+        ("select nothing from users where", [], "syntax error|incomplete"),
+        ("select * from users where name = ?", [], "Incorrect number of bindings"),
+        ("select * from notes where id = ?", [], "Incorrect number of bindings"),
+        ("update notes set body = random() where id = ?", [1], "differs between replicas"),
+    ],
+)
+def test_invalid_statement_keeps_its_own_error(shard, sql, values, message):
+    with pytest.raises(sqlite3.Error, match=message):
+        shard(Write("ann", sql, values))
+
+
+def test_query_follows_a_change_of_the_tables(tmp_path):
+    with filled(tmp_path, "ann", "bob") as shard:
+        count = Read("ann", "select count(*) from some")
+        shard(WriteAll("create view some as select * from plans"))
+        assert shard.outcome(count) == [(1,)]
+
+        shard(WriteAll("drop view some; create view some as select * from users"))
+
+        assert shard.outcome(count) == "ForeignRead"
+
+
+def test_request_without_keys_reads_all_rows(shard):
+    assert shard.outcome(ReadAll("select count(*) from users")) == [(3,)]
+
+
+# --- several keys ---
+
+
+def test_request_whose_keys_a_split_could_part_is_refused(shard, tmp_path):
+    assert shard.outcome(Pair("{a}1", "{a}2")) is None
+    with pytest.raises(aegis.CommandFailed, match=r"SeveralKeys: .* one hash tag, or use a transaction"):
+        shard(Pair("ann", "bob"))
+
+    with filled(tmp_path, strategy="range") as ranges:
+        assert ranges.outcome(Pair("{a}1", "{a}2")) == "SeveralKeys"
+
+
+@pytest.mark.parametrize("shards", ["auto", *variants.long(2)])
+@in_virtual_time
+async def test_key_that_the_request_does_not_mark_is_refused(shards):
+    async with running(Notes, shards=shards) as (_, db):
+
+        async def in_transaction():
+            tx = await aegis.TransactionCoordinator(db).begin()
+            await tx.execute(WriteAll("select 1"), key="ann")
+            await tx.commit()
+
+        for call in (
+            db.query(ReadAll("select 1"), key="ann"),
+            db.call(WriteAll("select 1"), key="ann"),
+            in_transaction(),
+        ):
+            with pytest.raises(aegis.InvalidArgument, match="was sent with key=, but shard_by can only check"):
+                await call
+
+        assert (await db.query_all(ReadAll("select 1")))[0] == [[1]]
+        assert await db.call(Write("ann", "select 1"), key="ann") == [[1]]
