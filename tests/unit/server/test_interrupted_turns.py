@@ -111,8 +111,11 @@ def interrupt(path, name, interrupter, monkeypatch):
             try:
                 await write(db)
                 seen["is_acknowledged"] = True
-            except aegis.InvalidCommand:  # the leader was computing the effect, and keeps running
-                assert await read(db) == (0, 0)
+            except (aegis.InvalidCommand, aegis.CommandFailed) as error:  # the leader was computing the effect
+                if isinstance(error, aegis.CommandFailed):  # within the command, whose caller gets the exception
+                    assert (error.kind, error.message) == (type(interrupter.error).__name__, "signal")
+                    reached.append(interrupter.error)
+                seen["state"] = await read(db)
                 return
             finally:
                 traced.clear()
@@ -135,15 +138,17 @@ def interrupt(path, name, interrupter, monkeypatch):
 
     assert not interrupter.where or any(interrupter.error in causes_of(each) for each in reached), interrupter.where
     assert all(interrupter.error in causes_of(each) for each in failures), interrupter.where
-    assert replayed in ([(1, 1)] if seen else [(0, 0), (1, 1)]), interrupter.where
+    assert replayed in ([(1, 1)] if "is_acknowledged" in seen else [(0, 0)] if seen else [(0, 0), (1, 1)]), (
+        interrupter.where
+    )
     assert seen.get("state", replayed) == replayed, interrupter.where
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["class", "instance", "keys", *long("object", "shards", "disk")])
 def test_exception_in_a_turn_reaches_the_program_and_leaves_no_partial_write(tmp_path, monkeypatch, name):
-    counter = Interrupter()
-    interrupt(tmp_path / "data", name, counter, monkeypatch)
+    for _ in range(2):  # the first call may fill caches, so its lines depend on the tests before this one
+        interrupt(tmp_path / "data", name, counter := Interrupter(), monkeypatch)
 
     for number, line in enumerate(range(1, counter.lines, max(1, counter.lines // SAMPLES))):
         interrupt(tmp_path / "data", name, Interrupter(KINDS[number % len(KINDS)]("signal"), line), monkeypatch)
