@@ -35,12 +35,12 @@ def record(**archives: Callable[[Path], Awaitable[None]]) -> None:
         with tempfile.TemporaryDirectory() as made:
             asyncio.run(fill(Path(made)))
             with tarfile.open(path, "x:xz") as archive:
-                archive.add(made, ".", filter=_without_traces)
+                archive.add(made, ".", filter=without_traces)
 
 
-def _without_traces(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def without_traces(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Also leave out the optional files that describe the recording machine: its paths, and the id of its boot."""
-    return None if Path(member.name).name in ("LOG", "shared", "clocks") else without_owner(member)
+    return None if Path(member.name).name in ("LOG", "shared", "clocks", "engine-boot") else without_owner(member)
 
 
 def write_answers(path: Path, answers: Any) -> None:
