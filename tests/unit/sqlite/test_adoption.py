@@ -441,6 +441,22 @@ async def test_leader_without_the_declaration_removes_it_so_the_next_one_checks_
 
 
 @in_virtual_time
+async def test_returning_leader_finds_the_row_that_another_has_written_since_its_check():
+    """In format 15 no declaration is stored, so only the new term shows that the check is outdated."""
+    async with deployment(Undeclared, format_highest=15) as it:
+        await it.deploy(Declared, "n2")
+        await it.lead("n2")
+        await it.db.call(Write("a"))
+
+        await it.lead("n1")
+        await it.db.call(Write("a", "insert into votes values (nullif(?1, ?1), 1, null)"))
+        await it.lead("n2")
+
+        with pytest.raises(aegis.CommandFailed, match="is null or a float"):
+            await it.db.call(Write("a"))
+
+
+@in_virtual_time
 async def test_leaders_with_different_columns_check_each_others_rows():
     schema = "create table votes (name text, count int, owner text)"
     by_name, by_owner = (declaring(schema=schema, shard_by={"votes": column}) for column in ("name", "owner"))
