@@ -13,7 +13,7 @@ from msgspec import NODEFAULT, UNSET, inspect, msgpack, to_builtins
 from aegis_replication._classes.shapes import is_dict_only_as_container
 from aegis_replication._classes.type_forms import removed_fields
 from aegis_replication._keys.instances.encoded import Value, as_bytes
-from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, Change, EditItems, Meanings
+from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, UNIONS_SUFFIX, Change, EditItems, Meanings
 from aegis_replication.errors import UNDECODABLE
 
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType, inspect.TypedDictType)
@@ -28,7 +28,7 @@ class AttributeMeanings:
     def __init__(self, hint: Any, path: str) -> None:
         self._info, self._path, self._is_dict = inspect.type_info(hint), path, is_dict_only_as_container(hint)
         self.possible = self._of(None)
-        self.readings = dict(_defaults(self._info, path)) | self.possible
+        self.readings = dict(_readings(self._info, path)) | self.possible
 
     def unrecorded(self, recorded: Meanings, value: Value, change: Change) -> Meanings:
         """Return the meanings on which `change`, which has led to `value`, relies, and which `recorded` lacks."""
@@ -79,13 +79,15 @@ def _meanings(info: inspect.Type, path: str, values: _Values) -> Iterator[tuple[
         yield from _meanings(part, path + suffix, None if values is None else parts)
 
 
-def _defaults(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, str]]]:
-    """Yield the defaults of the record at `path`, and of those within it. An earlier version may have omitted them."""
+def _readings(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield what the records at and within `path` say of an earlier version's data, such as the defaults it omitted."""
     path += _tag_of(info)
     if isinstance(info, _RECORD_TYPES):
         yield f"{path} (defaults)", _defaults_of(info.fields)
+        if getattr(get_origin(info.cls) or info.cls, "__only_in_unions__", False):
+            yield path + UNIONS_SUFFIX, {}
     for suffix, part, _ in _parts(info, []):
-        yield from _defaults(part, path + suffix)
+        yield from _readings(part, path + suffix)
 
 
 def _defaults_of(fields: tuple[inspect.Field, ...]) -> dict[str, str]:

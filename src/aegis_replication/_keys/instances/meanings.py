@@ -5,10 +5,10 @@ from functools import lru_cache
 from itertools import count
 from typing import Final, NamedTuple
 
-from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, Meanings
+from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, UNIONS_SUFFIX, Meanings
 
 _MERGED: Final = re.compile(r" \(merged \d+\)$")
-"""The end of a path whose meanings come from a merged shard, and contradict those at the path itself."""
+"""The end of a path whose meanings were set apart in a merge. See `set_apart`."""
 
 _HOLDER_KINDS: Final = (FIELDS_SUFFIX, " (positions)")
 _KIND: Final = re.compile(r"( \(\w+\))?$")
@@ -32,23 +32,15 @@ def find_conflict(stored: Meanings, own: Meanings) -> str:
             if f"{path} (merged 1)" in stored:
                 remedy = "merged shards disagree on that, so read the plain stored values, and convert them"
             return f"{path} was stored with {what}: {remedy}"
-        for each in _unrecorded_alternatives(key, stored, own):
-            if fault := _misreading(stored[key], own[each]):
+        for each in _bound_alternatives(path, stored[key], stored, own):
+            # A struct whose own record in this shard contradicts this one can't be the one that was stored.
+            is_excused = key == path and _contradict(stored[key], stored.get(each, {}))
+            if not is_excused and (fault := _misreading(stored[key], own[each])):
                 return (
-                    f"{path} was stored with {fault[0]} in {each}: {fault[1]}. If that alternative of the union is "
-                    "new, give its field another name, because the record doesn't say which one was stored"
+                    f"{path} was stored with {fault[0]} in {each}: {fault[1]}. The record doesn't say which struct was "
+                    "stored, so if this one has never been stored outside a union, give it __only_in_unions__ = True"
                 )
     return ""
-
-
-def inherited(stored: Meanings, added: Meanings, own: Meanings) -> Meanings:
-    """Return `added`, with the meanings that a new path may have been recorded with before it had its tag."""
-    joined = dict(added)
-    if added.keys() - stored:
-        for key, names in sorted(stored.items()):
-            for new in added.keys() & _unrecorded_alternatives(key, stored, own):
-                joined[new] = joined[new] | {name: value for name, value in names.items() if name in own[new]}
-    return joined
 
 
 def unknown_fields(stored: Meanings, own: Meanings) -> set[str]:
@@ -71,13 +63,18 @@ def can_contradict(meanings: Meanings) -> bool:
 
 
 def set_apart(donor: Meanings, receiver: Meanings) -> Meanings:
-    """Return the meanings of `donor`, with a path of their own for those that contradict the ones of `receiver`."""
+    """Return the meanings that a merge adds to `receiver`, with a path of their own for those that can't be joined."""
     apart = dict(donor)
     for key in sorted(donor.keys() & receiver):
         if _contradict(donor[key], receiver[key]):
             keys = (f"{_MERGED.sub('', key)} (merged {number})" for number in count(1))
             apart[next(each for each in keys if each not in receiver and each not in apart)] = donor[key]
             del apart[key]
+    joined = receiver | {key: each | receiver.get(key, {}) for key, each in apart.items()}
+    for shard in donor, receiver:  # the other shard's records must not excuse a struct in `find_conflict`
+        for key in sorted(shard):
+            if not _MERGED.search(key) and _contradicting_tagged(key, joined) - _contradicting_tagged(key, shard):
+                apart[f"{key} (merged 0)"] = joined[key] | apart.get(f"{key} (merged 0)", {})
     return apart
 
 
@@ -107,40 +104,59 @@ def _readers(path: str, names: dict[str, str], own: Meanings) -> list[str]:
     """
     if path in own:
         return [path]
+    alike = _alike(path, own)
+    known = [each for each in alike if names.keys() & own[each]]
+    return known or [each for each in alike if _places(each) == _places(path)]
+
+
+def _bound_alternatives(path: str, names: dict[str, str], stored: Meanings, own: Meanings) -> list[str]:
+    """Return the paths of a class that add a tag to `path`, and so must agree with the `names` that were stored there.
+
+    Releases before 0.11.0 recorded no tag outside a union, so any struct that is now there may be the stored one.
+    """
+    if path.endswith(FIELDS_SUFFIX) or (path in own and _has_same_holders(path, stored, own)):
+        return []
+    alike = _alike(path, own)
+    places = {_places(path), *(_places(each) for each in alike if names.keys() & own[each])}
+    declared = {_parse(each)[1] for each in own if each.endswith(UNIONS_SUFFIX)}
+    return [
+        each
+        for each in alike
+        if _places(each) in places and (structs := _newly_tagged(path, each)) and declared.isdisjoint(structs)
+    ]
+
+
+def _contradicting_tagged(path: str, stored: Meanings) -> set[str]:
+    """Return the stored paths that add a tag to `path`, and whose meanings contradict the ones there."""
+    differing = (each for each in _alike(path, stored) if _contradict(stored[path], stored[each]))
+    return {each for each in differing if _newly_tagged(path, each)}
+
+
+def _newly_tagged(path: str, other: str) -> list[tuple[_Step, ...]]:
+    """Return the steps to each struct that has a tag in the path `other`, and none in `path`."""
+    old, new = _parse(path)[1], _parse(other)[1]
+    return [new[: at + 1] for at in range(len(old)) if new[at].tag and not old[at].tag]
+
+
+def _alike(path: str, meanings: Meanings) -> list[str]:
+    """Return the paths in `meanings` at which a class may find what was stored at `path`."""
     kind, steps = _parse(path)
-    known, in_same_places = [], []
-    for other in own:
+    found = []
+    for other in meanings:
         other_kind, other_steps = _parse(other)
         if kind == other_kind and len(steps) == len(other_steps) and all(map(_may_read, steps, other_steps)):
-            if names.keys() & own[other]:
-                known.append(other)
-            if [each.place for each in steps] == [each.place for each in other_steps]:
-                in_same_places.append(other)
-    return known or in_same_places
-
-
-def _unrecorded_alternatives(key: str, stored: Meanings, own: Meanings) -> list[str]:
-    """Return the tagged paths of a class that have no record of their own, and for which the one at `key` may stand.
-
-    Releases before 0.11.0 recorded no tag outside a union.
-    """
-    path, names = _MERGED.sub("", key), stored[key].keys()
-    kind, steps = _parse(path)
-    if kind in (FIELDS_SUFFIX, " (defaults)") or (path in own and _has_same_holders(path, stored, own)):
-        return []
-    found = []
-    for other in sorted(own.keys() - stored):
-        other_kind, other_steps = _parse(other)
-        is_alike = kind == other_kind and len(steps) == len(other_steps) and all(map(_may_read, steps, other_steps))
-        # An enum may lose a member, but a struct can't lose a position.
-        has_names = names <= own[other].keys() if kind else bool(names & own[other].keys())
-        if is_alike and has_names and any(new.tag and not old.tag for old, new in zip(steps, other_steps, strict=True)):
             found.append(other)
     return found
 
 
+def _places(path: str) -> tuple[str, ...]:
+    """Return the steps of a path without their tags."""
+    return tuple(each.place for each in _parse(path)[1])
+
+
 def _has_same_holders(path: str, stored: Meanings, own: Meanings) -> bool:
     """Return whether a class has a map for each stored map on the way to `path`, and an array for each array."""
+    path = path.replace(" (defaults)", ".")  # they belong to the map or array at the path itself
     holders = (path[:at] + kind for at in range(len(path)) if path[at] == "." for kind in _HOLDER_KINDS)
     return all(each in own for each in holders if each in stored)
 

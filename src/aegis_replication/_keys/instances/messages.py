@@ -125,6 +125,9 @@ Meanings: TypeAlias = dict[str, dict[str, str]]
 FIELDS_SUFFIX: Final = " (fields)"
 """The end of a path in Meanings whose names are the fields of an object."""
 
+UNIONS_SUFFIX: Final = " (unions)"
+"""The end of the path of a struct with `__only_in_unions__`. Only a class's readings have it, and no table."""
+
 
 class Effect(Message, frozen=True, tag=86):
     """The changes and result of a @command. REFUSED unless the instance still has the token `base`. Leaders only."""
