@@ -40,6 +40,8 @@ class MachineStatus:
         self.is_state_lost = False
         # Why nothing more is applied, such as a command of a later program; "" while commands are applied.
         self.halted = ""
+        # Whether most members replicate another machine. The replica then doesn't lead, even with a usable state.
+        self.is_wrong_machine = False
         self._summarize()
 
     def __repr__(self) -> str:

@@ -58,7 +58,8 @@ class Replacement:
         """Act on `verdict` from now on, and have it stored."""
         before, self.verdict, self._may_keep = self.verdict, verdict, True
         internal.store_verdict(self._raft, verdict)
-        if verdict is None and before is not None and before.is_outvoted and self._status.is_usable:
+        may_lead = self._status.is_usable and not self._status.is_wrong_machine
+        if verdict is None and before is not None and before.is_outvoted and may_lead:
             self._raft.resume_candidacy()
         if self._threaded is not None and self._threaded.checkpoints is not None:
             self._threaded.checkpoints.keep_replaced(verdict is not None and not verdict.is_replaced)
