@@ -46,7 +46,7 @@ def _class_defaults(hint: Any) -> dict[str, Any]:
     if not is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
         return {}
     hints = field_types(hint) or {}
-    plain = [each for each in fields(cls) if each.init and getattr(cls, each.name, each) is each.default]
+    plain = [each for each in fields(cls) if getattr(cls, each.name, each) is each.default]
     stored = [each for each in plain if not _has_descriptor(cls, each.name)]
     return {each.name: each.default for each in stored if _is_readable(each.default, hints[each.name])}
 

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum, StrEnum
@@ -450,6 +450,13 @@ def test_dataclass_that_was_read_is_written_with_the_defaults_that_its_record_la
         (team, b'{"users":{"a":[{},null]}}', b'{"users":{"a":[{"plan":"free"},null]},"size":1}'),
     ]:
         assert stored(kind, msgspec.json.decode(lacking, type=kind)) == whole
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_default_of_a_field_that_init_does_not_assign_is_stored(frozen) -> None:
+    kind = make_dataclass("User", [("visits", int, field(default=1, init=False))], frozen=frozen)
+
+    assert stored(kind, kind()) == stored(kind, msgspec.json.decode(b"{}", type=kind)) == b'{"visits":1}'
 
 
 def test_default_that_readers_would_refuse_stays_out_of_a_record_that_lacked_it() -> None:
