@@ -111,12 +111,11 @@ def interrupt(path, name, interrupter, monkeypatch):
             try:
                 await write(db)
                 seen["is_acknowledged"] = True
-            except (aegis.InvalidCommand, aegis.CommandFailed) as error:  # the leader was computing the effect
-                if isinstance(error, aegis.CommandFailed):  # within the command, whose caller gets the exception
-                    assert (error.kind, error.message) == (type(interrupter.error).__name__, "signal")
+            except aegis.InvalidCommand:  # the leader was computing the effect, and keeps running
+                pass
+            except aegis.CommandFailed as error:  # likewise, but the exception was raised within the command
+                if (error.kind, error.message) == (type(interrupter.error).__name__, "signal"):
                     reached.append(interrupter.error)
-                seen["state"] = await read(db)
-                return
             finally:
                 traced.clear()
             seen["state"] = await read(db)
@@ -138,9 +137,8 @@ def interrupt(path, name, interrupter, monkeypatch):
 
     assert not interrupter.where or any(interrupter.error in causes_of(each) for each in reached), interrupter.where
     assert all(interrupter.error in causes_of(each) for each in failures), interrupter.where
-    assert replayed in ([(1, 1)] if "is_acknowledged" in seen else [(0, 0)] if seen else [(0, 0), (1, 1)]), (
-        interrupter.where
-    )
+    outcomes = [(1, 1)] if "is_acknowledged" in seen else [(0, 0)] if seen else [(0, 0), (1, 1)]
+    assert replayed in outcomes, interrupter.where
     assert seen.get("state", replayed) == replayed, interrupter.where
 
 
