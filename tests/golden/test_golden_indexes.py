@@ -1,13 +1,14 @@
 """Tests that the indexes of collections keep their layout, and that stored indexes stay usable."""
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
+import msgspec
 import pytest
 
 import aegis_replication as aegis
@@ -66,6 +67,25 @@ async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.Mon
     assert keys == REGISTERED
     start = "4104143100,4102eafccecdff,410413fe323500,4104150131393900,0100ff00,"
     assert sorted(each.startswith(start) for each in defaults) == [False, True]  # an unfinished build has them too
+
+
+async def test_defaults_and_claims_are_written_as_in_the_golden_file() -> None:
+    @dataclass
+    class Made:
+        plan: str = field(default_factory=lambda: "free")
+        id: UUID = field(default_factory=uuid4)
+
+    class Short(msgspec.Struct, omit_defaults=True):
+        plan: str = "free"
+
+    async with aegis.open() as db:
+        await db.collection("made/", Made, indexes=[aegis.Index("plan", "id")]).build_indexes()
+        await (checked := db.collection("checked/", Short, indexes=[aegis.Index("plan")])).build_indexes()
+        await checked.put("a", Short())
+        await db.collection("unchecked/", Short, indexes=[aegis.Index("plan")]).put("a", Short())
+        stored = {each.key.decode(): each.value.decode() async for each in db.scan() if each.key.endswith(b"defaults")}
+
+    assert stored == json.loads(Path(__file__).with_name("index-defaults-1.json").read_text())
 
 
 @variants.quick("unregistered")

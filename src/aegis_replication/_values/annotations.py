@@ -1,5 +1,6 @@
 """The fields of dataclasses, structs, models and similar classes, and the types that an annotation contains."""
 
+from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
@@ -60,17 +61,38 @@ def field_types(hint: Any) -> dict[str, Any] | None:
     return found | {name: Annotated[found[name], each] for name, each in defaults.items() if is_field_info(each)}
 
 
-def constant_default(hint: Any, name: str) -> object:
-    """Return the default of a class's field. For none or a factory, it is a marker, which is no value of a field."""
+def default_of(hint: Any, name: str) -> tuple[object, Callable[..., object] | None]:
+    """Return the constant default of a class's field, and its factory.
+
+    Without a constant, the first is a marker, which is no value of a field. An optional key of a TypedDict has None.
+    """
     cls: Any = get_origin(hint) or hint
+    default: Any
     if (field := getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None)) and name in field:
-        return field[name].default
-    if hasattr(cls, "__struct_fields__"):
-        return dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False)).get(name, MISSING)
-    declared = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())
-    defaults = {each.name: each.default for each in declared} or getattr(cls, "_field_defaults", {})
-    default: Any = defaults.get(name, MISSING)
-    return default.default if is_field_info(default) else default
+        default = field[name]
+    elif hasattr(cls, "__struct_fields__"):
+        default = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False)).get(name, MISSING)
+    elif is_typed_dict(cls):
+        default = None if name in cls.__optional_keys__ else MISSING
+    else:
+        declared = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())
+        if callable(factory := {each.name: getattr(each, "default_factory", None) for each in declared}.get(name)):
+            return MISSING, factory
+        defaults = {each.name: each.default for each in declared} or getattr(cls, "_field_defaults", {})
+        default = defaults.get(name, MISSING)
+    if is_field_info(default):
+        return default.default, default.default_factory
+    return (MISSING, default.factory) if type(default).__name__ == "Factory" else (default, None)  # msgspec and attrs
+
+
+def stored_names(hint: Any, name: str) -> tuple[str, ...]:
+    """Return the names under which a class reads a field from JSON, given a struct's `rename` or a model's alias."""
+    cls: Any = get_origin(hint) or hint
+    if name in (declared := getattr(cls, "__pydantic_fields__", {})):
+        alias = declared[name].validation_alias
+        return (alias, name) if isinstance(alias, str) and alias not in declared else (name,)
+    names = zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True)
+    return (dict[str, str](names).get(name, name),)
 
 
 def _declared_fields(cls: Any) -> dict[str, Any] | None:

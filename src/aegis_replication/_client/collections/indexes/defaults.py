@@ -2,6 +2,9 @@
 
 `defaults_key` lists the defaults for which that holds. A client that doesn't find its own there reads the records, and
 adds them. Whatever indexes such a record withdraws all others, and a running client notices that by the new status.
+
+A class that stores such records *claims* the key instead, once for all of its writes, which are conditional on that.
+Another class revokes the claim before it reads the records, so the next such write must claim again, with a new status.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -10,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from aegis_replication._client.collections.indexes.cleanup import finish_later, run_shared
-from aegis_replication._client.collections.indexes.doubts import may_take_default
+from aegis_replication._client.collections.indexes.doubts import may_take_default, varies
 from aegis_replication._client.collections.indexes.findings import examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import Registry
@@ -20,13 +23,13 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import DiskFull, IndexNotReady, PermissionDenied
 from aegis_replication.state_machine.commands import Condition, KeyValue, Put
-from aegis_replication.state_machine.index_commands import TOKEN_BYTES
+from aegis_replication.state_machine.index_commands import TOKEN_BYTES, has_seal
 from aegis_replication.state_machine.message import contains
 
 STEP_RECORDS: Final = 1_000
 RECORDED_MAX: Final = 8
 
-_UNCHECKED: Final = b"?"  # before the defaults of a class that has added entries among those of others
+_CHECKED, _UNCHECKED = b"!", b"?"  # before the defaults of a claim: whether the index is complete for them
 
 
 class DefaultsCheck:
@@ -36,6 +39,11 @@ class DefaultsCheck:
         self._client, self._index, self._reads = client, index, LiveReads(client)
         known = index.known.defaults
         self.known = known.get(index.defaults) or known.setdefault(index.defaults, KnownDefaults())
+        self._marked: list[bytes] = []  # the keys of the unlisted records that the current run has found marked
+
+    def has_passed(self, status: bytes | None) -> bool:
+        """Return whether the check is known to pass at `status`. One without a seal recurs, and so proves nothing."""
+        return self.known.status == status and has_seal(status)
 
     @property
     def _registry(self) -> Registry:
@@ -45,11 +53,11 @@ class DefaultsCheck:
     async def require(self, status: bytes, timeout: float | None) -> None:
         """Raise IndexNotReady unless the check passes within `timeout`. The index has been seen with `status`."""
         index, known = self._index, self.known
-        if known.status == status:
+        if self.has_passed(status):
             return
         deadline = self._client.dispatcher.deadline(timeout)
         stored = await LiveReads(self._client, deadline).get(index.defaults_key)
-        if self._passes(status, stored):
+        if self._passes(status, stored) and not known.marked:
             known.status = status
             return
         # Concurrent calls share the check, and it outlasts their timeouts.
@@ -62,20 +70,30 @@ class DefaultsCheck:
                 )
             if known.error:
                 raise known.error.with_traceback(None)
-            if known.status == status:
+            if self.has_passed(status):
                 return
 
     async def require_in(self, view: Snapshot, status: bytes) -> None:
         """Raise IndexNotReady unless the check passes in `view`, where the index has `status`."""
-        if self._passes(status, stored := await view.get(self._index.defaults_key)):
+        index, known = self._index, self.known
+        if view in known.views:
             return
-        current = await self._reads.get_many([self._index.status_keys[0], self._index.defaults_key])
-        if current[0] and _stamp(current[0].value, current[1]) == _stamp(status, stored):
-            await self.require(status, None)
-            return
-        cursor: bytes | None = self._index.records[0]  # a repair may have followed the snapshot
-        while cursor is not None:
-            _, cursor = await self._scan(view, cursor, None)
+        stored = await view.get(index.defaults_key)
+        if index.defaults not in _recorded(stored) and not self._has_checked_before(view, _stamp(status, stored)):
+            current = await self._reads.get_many([index.status_keys[0], index.defaults_key])
+            if current[0] and _stamp(current[0].value, current[1]) == _stamp(status, stored):
+                await self.require(status, None)  # this spares later snapshots their scans, if the user may write
+            cursor: bytes | None = index.records[0]  # a record may have been repaired or replaced since the snapshot
+            while cursor is not None:
+                _, cursor = await self._scan(view, cursor, None)
+        known.views.add(view)
+
+    def _has_checked_before(self, view: Snapshot, stamp: tuple[bytes, int]) -> bool:
+        """Return whether this client's last check had `stamp`, and had ended when `view` was taken."""
+        known, taken = self.known, view._revisions()
+        if known.checked != stamp or known.marked or known.revisions is None:
+            return False
+        return all(taken.get(shard, -1) >= revision for shard, revision in known.revisions.items())
 
     async def run(self, *, records_later: bool = False) -> AsyncIterator[tuple[int, int]]:
         """Check the records if necessary, and yield (done, total). Raises IndexNotReady at the first unlisted one."""
@@ -83,19 +101,25 @@ class DefaultsCheck:
         status, stored = await self._reads.get_many([index.status_keys[0], index.defaults_key])
         if status is None:
             return
+        self._marked = []
         if not self._passes(status.value, stored):
             start, end = index.records
             if known.refused is not None:  # so that a refused program doesn't read all records for each call
                 await self._require_listed(self._reads, await self._reads.get_many([known.refused]))
+            if stored and stored.value[:1] in (_CHECKED, _UNCHECKED) and not is_claim_of(index, stored):
+                stored = await self._revoke(stored)
             total, done = await self._reads.count(start=start, end=end), 0
             end = await self._reads.end_of_keys(start=start, end=end)  # ascending keys could outrun the check
             cursor: bytes | None = start
             while cursor is not None:
                 count, cursor = await self._scan(self._reads, cursor, end)
                 yield (done := done + count), max(done, total)
-            known.checked = _stamp(status.value, stored)
-        known.status, known.refused = status.value, None
-        if index.defaults not in (recorded := _recorded(stored)):
+            marks = await self._registry.read()
+            known.checked, known.revisions = _stamp(status.value, stored), marks.revisions if marks else None
+        elif known.marked:  # a repair by another class may have cleared their marks
+            await self._require_listed(self._reads, await self._reads.get_many(known.marked))
+        known.status, known.refused, known.marked = status.value, None, [*self._marked]
+        if index.defaults not in (recorded := _recorded(stored)) and not known.marked:
             record = partial(self._record, [*recorded, index.defaults][-RECORDED_MAX:], status.value, stored)
             if records_later:  # a lookup must not wait for a write
                 finish_later(self._client, index.defaults_key, record)
@@ -106,6 +130,18 @@ class DefaultsCheck:
     def _passes(self, status: bytes, stored: KeyValue | None) -> bool:
         """Return whether any client has recorded these defaults in `stored`, or this one has checked them since."""
         return self._index.defaults in _recorded(stored) or self.known.checked == _stamp(status, stored)
+
+    async def _revoke(self, claim: KeyValue) -> KeyValue | None:
+        """End another class's claim, and return the new item of `defaults_key`. Raises IndexNotReady if that fails."""
+        key, value = claim.key, b" ".join(_recorded(claim))
+        with suppress(PermissionDenied, DiskFull):
+            await self._registry.write([Put(key, value)], [Condition(key, None, claim.version)])
+        if (stored := await self._reads.get(key)) and stored.value[:1] in (_CHECKED, _UNCHECKED):
+            raise IndexNotReady(
+                f"{self._index} may list records under another program's default of a field that they lack: once all "
+                "programs have the same default, call check_indexes(repair=True) as a user who may write"
+            )
+        return stored
 
     async def _run_for_calls(self) -> None:
         """Take all steps, and leave an error for the calls that wait."""
@@ -129,22 +165,26 @@ class DefaultsCheck:
         A repair adds the entry before it clears the mark, so the entries are read again after the marks.
         """
         index = self._index
-        lacking = [each for each in records if each and may_take_default(index, each)]
+        lacking = [each for each in records if each and may_take_default(index, each.value)]
         if not (suspects := await self._unlisted(source, lacking)):
             return
         if marks := await self._registry.read(since=source._revisions() if isinstance(source, Snapshot) else None):
             keys, span = {*marks.keys}, marks.span
-            suspects = [each for each in suspects if each.key not in keys and not (span and contains(span, each.key))]
+            marked = {each.key for each in suspects if each.key in keys or (span and contains(span, each.key))}
+            self._marked += marked
+            suspects = [each for each in suspects if each.key not in marked]
         if not (suspects := await self._unlisted(source, suspects)):
             return
         status, *current = await source.get_many([index.status_keys[0], *[each.key for each in suspects]])
         for before, now in zip(suspects, current, strict=True):
             if status and now and now.version == before.version:
                 self.known.refused = now.key
+                advice = "restore that default, or call check_indexes(repair=True) once all programs have the new one"
+                if varies(index, now):
+                    advice = "its default_factory gives each read another value, so put the record again"
                 raise IndexNotReady(
                     f"{index} lists key {index.schema.short_key(now.key)!r:.200} under a former default of a field "
-                    "that it lacks: restore that default, or call check_indexes(repair=True) once all programs have "
-                    "the new one" + ". Then take a new snapshot" * isinstance(source, Snapshot)
+                    f"that it lacks: {advice}" + ". Then take a new snapshot" * isinstance(source, Snapshot)
                 )
 
     async def _unlisted(self, source: Source, records: list[KeyValue]) -> list[KeyValue]:
@@ -162,19 +202,35 @@ class DefaultsCheck:
             await self._registry.write([Put(index.defaults_key, b" ".join(recorded))], unchanged)
 
 
-async def withdraw_other_defaults(tx: Transaction, index: StoredIndex) -> bool:
-    """Record that `tx` lists records under the defaults of this class. Return whether others were recorded."""
+async def withdraw_other_defaults(tx: Transaction, index: StoredIndex, *, keeps_own: bool) -> bool:
+    """Record that `tx` lists records under the defaults of this class. Return whether that has withdrawn any."""
     stored = await tx.get(index.defaults_key)
-    if index.defaults in (recorded := _recorded(stored)):
-        await tx.put(index.defaults_key, index.defaults)  # the new version ends the checks of other classes
-    elif stored is None or stored.value != _UNCHECKED + index.defaults:
-        await tx.put(index.defaults_key, _UNCHECKED + index.defaults)
-    return recorded != [index.defaults]
+    recorded = _recorded(stored)
+    if not keeps_own:
+        await tx.put(index.defaults_key, b"")
+    elif not is_claim_of(index, stored):  # the new version ends the checks of other classes
+        await tx.put(index.defaults_key, index.defaults if index.defaults in recorded else claim_of(index, stored))
+    return not keeps_own or recorded != [index.defaults]
+
+
+def claim_of(index: StoredIndex, stored: KeyValue | None) -> bytes:
+    """Return the value with which this class claims `defaults_key`, which holds `stored`."""
+    return (_CHECKED if index.defaults in _recorded(stored) else _UNCHECKED) + index.defaults
+
+
+def is_claim_of(index: StoredIndex, stored: KeyValue | None) -> bool:
+    """Return whether `stored` is a claim of this class."""
+    return stored is not None and stored.value == claim_of(index, stored)
+
+
+def presumed_claim(client: IndexClient, index: StoredIndex) -> Condition:
+    """Return the condition that this class still has its claim."""
+    return Condition(index.defaults_key, DefaultsCheck(client, index).known.claim or _CHECKED + index.defaults)
 
 
 def _recorded(stored: KeyValue | None) -> list[bytes]:
     """Return the defaults that the value of `defaults_key` lists."""
-    return [] if stored is None or stored.value.startswith(_UNCHECKED) else stored.value.split()
+    return [] if stored is None or stored.value.startswith(_UNCHECKED) else stored.value.removeprefix(_CHECKED).split()
 
 
 def _stamp(status: bytes, stored: KeyValue | None) -> tuple[bytes, int]:

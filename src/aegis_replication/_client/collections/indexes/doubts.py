@@ -22,7 +22,7 @@ def may_be_record(index: StoredIndex, invalid: KeyValue) -> bool:
             return False
     if not index.schema.is_json:
         return True
-    if isinstance(parsed := _parsed(invalid), dict):
+    if isinstance(parsed := _parsed(invalid.value), dict):
         return not parsed or not {*map(_plain, parsed)}.isdisjoint(map(_plain, index.fields[0].siblings))
     return isinstance(parsed, list)
 
@@ -32,7 +32,7 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
     fields = [each for each in index.fields if each.has_enums]
     if not (fields and index.schema.is_json and index.entry_if_valid(stored)):
         return False
-    record, parsed = index.schema.value(stored), _parsed(stored)
+    record, parsed = index.schema.value(stored), _parsed(stored.value)
     for field in fields:
         member, value = field.read(record), field.read(parsed)
         if (
@@ -44,16 +44,21 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
     return False
 
 
-def may_take_default(index: StoredIndex, stored: KeyValue) -> bool:
+def may_take_default(index: StoredIndex, data: bytes) -> bool:
     """Return False if a record is known to have each indexed field that has a default."""
-    parsed = _parsed(stored) if index.schema.is_json else None
+    parsed = _parsed(data) if index.schema.is_json else None
     return any(field.defaults and not field.is_in(parsed) for field in index.fields)
 
 
-def _parsed(stored: KeyValue) -> Any:
+def varies(index: StoredIndex, stored: KeyValue) -> bool:
+    """Return whether a default's factory gives a record another entry at each read, so that none can list it."""
+    return index.has_varying_default and index.entry_if_valid(stored) != index.entry_if_valid(stored)
+
+
+def _parsed(data: bytes) -> Any:
     """Return a JSON value as dicts and lists; None if it isn't JSON."""
     try:
-        return msgspec.json.decode(stored.value)
+        return msgspec.json.decode(data)
     except UNDECODABLE:
         return None
 

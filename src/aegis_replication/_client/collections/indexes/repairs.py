@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any, Final
 
 from aegis_replication._client.collections.indexes.defaults import withdraw_other_defaults
-from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record, may_take_default
+from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record, may_take_default, varies
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
@@ -94,12 +94,14 @@ class Repair:
     async def _scan(self, span: Span, marks: MarkSet | None) -> tuple[int, bytes | None]:
         """Handle the first page of `span`, and clear it in `marks`. Return its length, and where to continue."""
         page = await self._reads.list(start=span[0], end=span[1], limit=self._step_records)
-        kept = await self._visit(page.items)
+        kept = await self._visit(page.items, is_in_marked_range=bool(marks and marks.span))
         if marks and not await self._registry.clear(marks, (), (span[0], page.cursor or span[1]), kept):
             return 0, span[0]  # the shards have changed
         return len(page.items), page.cursor
 
-    async def _visit(self, records: Sequence[KeyValue | None], *, are_marked: bool = False) -> set[bytes]:
+    async def _visit(
+        self, records: Sequence[KeyValue | None], *, are_marked: bool = False, is_in_marked_range: bool = False
+    ) -> set[bytes]:
         """Handle `records`, and return the keys of those that must stay marked.
 
         Plain reads suffice for a record that has its entry: a later write either maintains that, or leaves a new mark.
@@ -108,6 +110,8 @@ class Repair:
         suspects = [*present]
         if self.is_built:
             suspects = (await examine(self._reads, self._index, records, are_marked=are_marked)).keys
+            if are_marked or is_in_marked_range:  # without its mark, other classes no longer find such a record
+                suspects = sorted({*suspects, *[each.key for each in self._lacking_fields(records)]})
         kept: set[bytes] = set()
         for found in await self._confirm(suspects, are_marked):
             if found.invalid and not self.is_built:
@@ -140,10 +144,16 @@ class Repair:
             return found
         for key, entry in found.missing.items():
             await tx.put(entry, index.value_of(key))
-        added = (each for each in records if each and each.key in found.missing)
-        if index.defaults and any(may_take_default(index, each) for each in added):
-            self.has_other_defaults |= await withdraw_other_defaults(tx, index)
+        kept = {*found.duplicates, *found.invalid}
+        if lacking := [each for each in self._lacking_fields(records) if each.key not in kept]:
+            is_listed = not any(varies(index, each) for each in lacking)
+            self.has_other_defaults |= await withdraw_other_defaults(tx, index, keeps_own=is_listed)
         return found
+
+    def _lacking_fields(self, records: Sequence[KeyValue | None]) -> list[KeyValue]:
+        """Return those of `records` whose entries may come from a default."""
+        index = self._index
+        return [each for each in records if each and index.defaults and may_take_default(index, each.value)]
 
 
 class _Pass:

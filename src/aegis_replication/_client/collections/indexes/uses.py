@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
+from aegis_replication._client.collections.indexes.defaults import DefaultsCheck
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
 from aegis_replication._client.collections.indexes.registry import MarkSet
@@ -14,7 +15,15 @@ from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, f
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, IndexNotReady
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Operation
-from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, Indexed, has_seal, state_of
+from aegis_replication.state_machine.index_commands import (
+    MARKED,
+    TOKEN_BYTES,
+    CheckMarks,
+    FlagStatus,
+    Indexed,
+    has_seal,
+    state_of,
+)
 from aegis_replication.state_machine.message import Span
 
 
@@ -30,6 +39,7 @@ class IndexUpkeep:
         self._declarations: set[tuple[bytes, tuple[bytes, ...]]] = set()  # their different prefixes and `names`
         self._uses: dict[bytes, IndexUse] = {}  # by the prefix of the index's keys
         self._used_roots: set[bytes] = set()
+        self.claims: dict[StoredIndex, bytes] = {}  # the record for which the attempt claims an index's defaults
         self.stale = StaleEntries(attempt)
 
     @classmethod
@@ -91,14 +101,16 @@ class IndexUpkeep:
             conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
             attempt.require_time()
 
-    def _statements(self) -> tuple[Indexed, ...]:
-        """Return the operations that keep the maintained records from being marked; none in a mere validation."""
+    def _statements(self) -> tuple[Indexed | FlagStatus, ...]:
+        """Return the operations that keep the maintained records from being marked; none in a mere validation.
+
+        A claim ends the seal and leaves its record marked, because other classes' lookups watch only for these two.
+        """
         if self._attempt.state is not TransactionState.COMMITTING:
             return ()
-        written, plain = self._attempt.written, self._plain_keys
-        return tuple(
-            [each for key, each in self._maintained.items() if written.get(key) is not None and key not in plain]
-        )
+        written, plain = self._attempt.written, self._plain_keys.union(self.claims.values())
+        kept = [each for key, each in self._maintained.items() if written.get(key) is not None and key not in plain]
+        return (*kept, *[FlagStatus(key) for index in self.claims for key in index.status_keys])
 
     def _use_of(self, failed: Condition | Operation) -> IndexUse | None:
         """Return the use whose status or marks the `failed` part of a commit has checked, if any."""
@@ -120,6 +132,7 @@ class IndexUse:
         self._spans: dict[Span, set[bytes]] = {}  # the ranges that were read, with the marked keys that were included
         self._marked = MarkedRecords(index, LiveReads(indexes.client))
         self._marks: MarkSet | None = None
+        self.defaults: DefaultsCheck | None = None  # if a read has depended on the defaults
 
     @property
     def status(self) -> bytes | None:
@@ -133,6 +146,12 @@ class IndexUse:
             learn_status(self._indexes, self._index, status)
         else:
             self._index.known.learn(status)
+
+    async def require_defaults(self, check: DefaultsCheck) -> None:
+        """Raise IndexNotReady unless `check` passes. The commit repeats it if the status or the marks have changed."""
+        if status := self.status:
+            await check.require(status, self._attempt.time_left())
+        self.defaults = check
 
     def needs_marks(self, span: Span) -> bool:
         """Return whether `read_marks` must precede a read of `span`."""
@@ -174,6 +193,8 @@ class IndexUse:
                 self.want_collection()
                 raise Conflict(min(missed))
             self._accept(marks, status)
+        if self.defaults and status:
+            await self.defaults.require(status, self._attempt.time_left())
         return found
 
     @asynccontextmanager
