@@ -2,7 +2,7 @@
 
 import re
 from functools import lru_cache
-from itertools import count
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, UNIONS_SUFFIX, Meanings
@@ -112,18 +112,31 @@ def _readers(path: str, names: dict[str, str], own: Meanings) -> list[str]:
 def _bound_alternatives(path: str, names: dict[str, str], stored: Meanings, own: Meanings) -> list[str]:
     """Return the paths of a class that add a tag to `path`, and so must agree with the `names` that were stored there.
 
-    Releases before 0.11.0 recorded no tag outside a union, so any struct that is now there may be the stored one.
+    Releases before 0.11.0 recorded no tag outside a union or within `Annotated`, so any struct that is now there may be
+    the stored one.
     """
-    if path.endswith(FIELDS_SUFFIX) or (path in own and _has_same_holders(path, stored, own)):
+    if path.endswith(FIELDS_SUFFIX):
         return []
     alike = _alike(path, own)
+    unmoved = [each for each in alike if _places(each) == _places(path) and _has_same_holders(path, each, stored, own)]
     places = {_places(path), *(_places(each) for each in alike if names.keys() & own[each])}
     declared = {_parse(each)[1] for each in own if each.endswith(UNIONS_SUFFIX)}
     return [
         each
         for each in alike
-        if _places(each) in places and (structs := _newly_tagged(path, each)) and declared.isdisjoint(structs)
+        if _places(each) in places
+        and (structs := _newly_tagged(path, each))
+        and declared.isdisjoint(structs)
+        and not any(_is_read_elsewhere(path, each, reader) for reader in unmoved)
     ]
+
+
+def _is_read_elsewhere(path: str, other: str, reader: str) -> bool:
+    """Return whether the values of `path` go to `reader`, which has its places, even if `other` has the right tags."""
+    pairs = enumerate(zip(_places(path), _places(other), strict=True))
+    fork = next((at for at, (old, new) in pairs if old != new), len(_places(path)))
+    enclosing = {each for each in _newly_tagged(path, reader) if len(each) <= fork}
+    return reader != other and enclosing.issubset(_newly_tagged(path, other))
 
 
 def _contradicting_tagged(path: str, stored: Meanings) -> set[str]:
@@ -154,11 +167,18 @@ def _places(path: str) -> tuple[str, ...]:
     return tuple(each.place for each in _parse(path)[1])
 
 
-def _has_same_holders(path: str, stored: Meanings, own: Meanings) -> bool:
-    """Return whether a class has a map for each stored map on the way to `path`, and an array for each array."""
-    path = path.replace(" (defaults)", ".")  # they belong to the map or array at the path itself
-    holders = (path[:at] + kind for at in range(len(path)) if path[at] == "." for kind in _HOLDER_KINDS)
-    return all(each in own for each in holders if each in stored)
+def _has_same_holders(path: str, reader: str, stored: Meanings, own: Meanings) -> bool:
+    """Return whether the way to `reader` has a map for each stored map on that to `path`, and likewise each array."""
+    (kind, steps), own_steps = _parse(path), _parse(reader)[1]
+    ends = [at for at, step in enumerate(steps) if step.place[0] == "."]
+    if kind == " (defaults)":  # they belong to the map or array at the path itself
+        ends.append(len(steps))
+    return all(
+        "".join(chain(*own_steps[:end], holder)) in own
+        for end in ends
+        for holder in _HOLDER_KINDS
+        if "".join(chain(*steps[:end], holder)) in stored
+    )
 
 
 def _may_read(stored: _Step, own: _Step) -> bool:
