@@ -72,7 +72,7 @@ async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.Mon
 async def test_defaults_and_claims_are_written_as_in_the_golden_file() -> None:
     @dataclass
     class Made:
-        plan: str = field(default_factory=lambda: "free")
+        plan: str = "free"
         id: UUID = field(default_factory=uuid4)
 
     class Short(msgspec.Struct, omit_defaults=True):

@@ -1,10 +1,12 @@
 """The fields of dataclasses, structs, models and similar classes, and the types that an annotation contains."""
 
-from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from aegis_replication._base.introspection import annotations_of
+
+FROM_FACTORY: Final = object()
+"""The result of `default_of` for a field with a `default_factory`."""
 
 
 def is_model(hint: Any) -> bool:
@@ -61,10 +63,10 @@ def field_types(hint: Any) -> dict[str, Any] | None:
     return found | {name: Annotated[found[name], each] for name, each in defaults.items() if is_field_info(each)}
 
 
-def default_of(hint: Any, name: str) -> tuple[object, Callable[..., object] | None]:
-    """Return the constant default of a class's field, and its factory.
+def default_of(hint: Any, name: str) -> object:
+    """Return the constant default of a class's field, FROM_FACTORY, or else a marker that is no value of a field.
 
-    Without a constant, the first is a marker, which is no value of a field. An optional key of a TypedDict has None.
+    An optional key of a TypedDict has None.
     """
     cls: Any = get_origin(hint) or hint
     default: Any
@@ -77,22 +79,29 @@ def default_of(hint: Any, name: str) -> tuple[object, Callable[..., object] | No
     else:
         declared = fields(cls) if is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())
         if callable(factory := {each.name: getattr(each, "default_factory", None) for each in declared}.get(name)):
-            return MISSING, factory
+            return _made_by(factory)
         defaults = {each.name: each.default for each in declared} or getattr(cls, "_field_defaults", {})
         default = defaults.get(name, MISSING)
     if is_field_info(default):
-        return default.default, default.default_factory
-    return (MISSING, default.factory) if type(default).__name__ == "Factory" else (default, None)  # msgspec and attrs
+        return default.default if default.default_factory is None else _made_by(default.default_factory)
+    return _made_by(default.factory) if type(default).__name__ == "Factory" else default  # of msgspec and attrs
 
 
-def stored_names(hint: Any, name: str) -> tuple[str, ...]:
-    """Return the names under which a class reads a field from JSON, given a struct's `rename` or a model's alias."""
+def _made_by(factory: object) -> object:
+    """Return what `default_of` says of a factory. An empty dict is a constant, which `omit_defaults` leaves out."""
+    return {} if factory is dict else FROM_FACTORY
+
+
+def stored_places(hint: Any, name: str) -> tuple[str | int, ...]:
+    """Return the names under which a class reads a field from a JSON object, or its position in an array."""
     cls: Any = get_origin(hint) or hint
     if name in (declared := getattr(cls, "__pydantic_fields__", {})):
         alias = declared[name].validation_alias
         return (alias, name) if isinstance(alias, str) and alias not in declared else (name,)
-    names = zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True)
-    return (dict[str, str](names).get(name, name),)
+    if hasattr(cls, "__struct_fields__"):
+        at, config = cls.__struct_fields__.index(name), cls.__struct_config__
+        return (at + (config.tag is not None),) if config.array_like else (cls.__struct_encode_fields__[at],)
+    return (cls._fields.index(name),) if issubclass(cls, tuple) else (name,)
 
 
 def _declared_fields(cls: Any) -> dict[str, Any] | None:

@@ -1,7 +1,6 @@
 """Lookups are right or refused if a default comes from a factory, or if a writer omits an indexed field."""
 
 from dataclasses import field, make_dataclass
-from functools import partial
 from itertools import count
 from typing import Any, NotRequired, TypedDict
 
@@ -23,6 +22,9 @@ pytestmark = pytest.mark.long
 WITH_FACTORY: dict[str, Any] = {
     "dataclass": lambda make: make_dataclass("User", [("plan", str, field(default_factory=make))]),
     "struct": lambda make: msgspec.defstruct("User", [("plan", str, msgspec.field(default_factory=make))]),
+    "array": lambda make: msgspec.defstruct(
+        "User", [("plan", str, msgspec.field(default_factory=make))], array_like=True
+    ),
     "model": lambda make: pydantic.create_model("User", plan=(str, pydantic.Field(default_factory=make))),
     "attrs": lambda make: attrs.define(
         type("User", (), {"__annotations__": {"plan": str}, "plan": attrs.Factory(make)})
@@ -36,6 +38,7 @@ def struct(default: str, **options: Any) -> Any:
 
 
 FREE, PAID = struct("free", omit_defaults=True), struct("paid", omit_defaults=True)
+NEEDS_VALUE = "key 'old', which gets a field from its default_factory"
 
 
 @pytest.fixture(autouse=True)
@@ -54,65 +57,75 @@ async def built(db: Any, *kinds: Any) -> list[Any]:
     return collections
 
 
-def varying() -> Any:
-    return WITH_FACTORY["dataclass"](partial(next, map(str, count())))
-
-
 def refused(reason: str = "key 'old' under a former default") -> Any:
     return pytest.raises(aegis.IndexNotReady, match=reason)
 
 
 @one_group
 @pytest.mark.parametrize("style", WITH_FACTORY)
-@pytest.mark.parametrize("had_factory", [True, False])
-async def test_lookup_of_a_new_factory_value_is_refused_until_a_repair(db, style, had_factory) -> None:
-    await db.put("users/old", "{}")
-    await built(db, WITH_FACTORY[style](lambda: "free") if had_factory else FREE)
+async def test_lookups_are_refused_until_each_record_has_the_field_of_a_factory(db, style) -> None:
+    await db.put("users/old", "[]" if style == "array" else "{}")
+    await built(db, struct("paid", array_like=style == "array"))
     users = users_of(db, WITH_FACTORY[style](lambda: "paid"))
 
-    with refused():
-        await users.find(plan="paid")
+    for call in users.build_indexes, lambda: users.find(plan="paid"), lambda: users.find(plan="other"):
+        with refused(NEEDS_VALUE):
+            await call()
 
-    await users.check_indexes(repair=True)
+    async for each in users.scan():
+        await users.cas(each.key, each.value, expect_version=each.version)
     assert await found(users, plan="paid") == ["old"]
 
 
 @one_group
-async def test_changed_factory_that_reads_other_fields_is_refused(db) -> None:
-    def model(make: Any) -> Any:
-        return pydantic.create_model("User", name=(str, ...), plan=(str, pydantic.Field(default_factory=make)))
+async def test_record_that_lacks_the_field_of_a_factory_is_noticed_after_the_check(db) -> None:
+    (users,) = await built(db, WITH_FACTORY["dataclass"](lambda: "paid"))
+    assert await found(users, plan="paid") == []
 
-    await db.put("users/old", '{"name": "Ada"}')
-    (former,) = await built(db, model(lambda data: data["name"].lower()))
-    assert await found(former, plan="ada") == ["old"]
-
-    with refused():
-        await users_of(db, model(lambda data: data["name"].upper())).find(plan="ADA")
-
-
-@one_group
-async def test_range_of_a_varying_default_is_refused_until_each_record_has_the_field(db) -> None:
     await db.put("users/old", "{}")
-    users = users_of(db, varying())
 
-    with refused("put the record again"):
-        await users.build_indexes()
-    with refused("put the record again"):
-        await users.find(plan=Interval())
-
-    await users.put("old", await users.get("old"))
-    assert await found(users, plan=Interval()) == ["old"]
+    for call in users.build_indexes, lambda: users.find(plan="paid"):
+        with refused(NEEDS_VALUE):
+            await call()
 
 
 @one_group
-async def test_single_values_of_a_varying_default_need_no_check(db, monkeypatch) -> None:
-    users = db.collection("users/", kind := varying(), indexes=[Index("plan", unique=True)])
+async def test_record_that_lacks_an_object_with_a_factory_is_refused_but_not_one_that_lacks_its_constant(db) -> None:
+    inner = make_dataclass("Inner", [("plan", str, "free")])
+    kind = make_dataclass("User", [("inner", inner, field(default_factory=inner))])
+    await db.put("users/old", "{}")
+    users = db.collection("users/", kind, indexes=[Index("inner.plan")])
+
+    with refused(NEEDS_VALUE):
+        await users.build_indexes()
+
+    await db.put("users/old", '{"inner": {}}')
     await users.build_indexes()
-    monkeypatch.delattr(DefaultsCheck, "require")
 
-    await users.put("new", user := kind())
 
-    assert await found(users, plan=user.plan) == ["new"]
+@one_group
+@pytest.mark.parametrize("style", WITH_FACTORY)
+async def test_factory_is_not_called_while_all_records_have_its_field(db, style) -> None:
+    numbers = count()
+    kind = WITH_FACTORY[style](lambda: str(next(numbers)))
+    users = db.collection("users/", kind, indexes=[Index("plan", unique=True)])
+
+    await users.put("new", kind(plan="gold"))
+    await users.build_indexes()
+
+    assert await found(users, plan=Interval()) == ["new"]
+    assert next(numbers) == 0
+
+
+@one_group
+async def test_field_of_a_factory_under_an_unusual_alias_does_not_count_as_missing(db) -> None:
+    aliased = pydantic.Field(default_factory=str, validation_alias=pydantic.AliasChoices("P"), serialization_alias="P")
+    users = users_of(db, kind := pydantic.create_model("User", plan=(str, aliased)))
+
+    await users.put("new", kind(P="gold"))
+    await users.build_indexes()
+
+    assert await found(users, plan="gold") == ["new"]
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
@@ -287,9 +300,10 @@ async def test_only_the_first_write_that_omits_the_field_takes_a_transaction(db,
     [
         struct("free"),
         struct("free", rename="upper"),
+        struct("free", array_like=True, tag=True),
         pydantic.create_model("User", plan=(str, pydantic.Field("free", alias="PLAN"))),
     ],
-    ids=["plain", "renamed", "alias"],
+    ids=["plain", "renamed", "array", "alias"],
 )
 async def test_write_that_stores_the_default_withdraws_no_other(db, kind) -> None:
     former, _ = await built(db, kind, PAID)

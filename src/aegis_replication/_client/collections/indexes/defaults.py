@@ -5,15 +5,17 @@ adds them. Whatever indexes such a record withdraws all others, and a running cl
 
 A class that stores such records *claims* the key instead, once for all of its writes, which are conditional on that.
 Another class revokes the claim before it reads the records, so the next such write must claim again, with a new status.
+
+Only a constant can be listed. With a factory, the check passes only if every record has the field.
 """
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from aegis_replication._client.collections.indexes.cleanup import finish_later, run_shared
-from aegis_replication._client.collections.indexes.doubts import may_take_default, varies
+from aegis_replication._client.collections.indexes.doubts import may_take_default, takes_factory
 from aegis_replication._client.collections.indexes.findings import examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import Registry
@@ -106,7 +108,7 @@ class DefaultsCheck:
             start, end = index.records
             if known.refused is not None:  # so that a refused program doesn't read all records for each call
                 await self._require_listed(self._reads, await self._reads.get_many([known.refused]))
-            if stored and stored.value[:1] in (_CHECKED, _UNCHECKED) and not is_claim_of(index, stored):
+            if stored and _is_claim(stored) and not is_claim_of(index, stored):
                 stored = await self._revoke(stored)
             total, done = await self._reads.count(start=start, end=end), 0
             end = await self._reads.end_of_keys(start=start, end=end)  # ascending keys could outrun the check
@@ -136,7 +138,7 @@ class DefaultsCheck:
         key, value = claim.key, b" ".join(_recorded(claim))
         with suppress(PermissionDenied, DiskFull):
             await self._registry.write([Put(key, value)], [Condition(key, None, claim.version)])
-        if (stored := await self._reads.get(key)) and stored.value[:1] in (_CHECKED, _UNCHECKED):
+        if (stored := await self._reads.get(key)) and _is_claim(stored):
             raise IndexNotReady(
                 f"{self._index} may list records under another program's default of a field that they lack: once all "
                 "programs have the same default, call check_indexes(repair=True) as a user who may write"
@@ -166,6 +168,9 @@ class DefaultsCheck:
         """
         index = self._index
         lacking = [each for each in records if each and may_take_default(index, each.value)]
+        if made := next((each for each in lacking if takes_factory(index, each)), None):
+            advice = "put each such record again, or give the field a constant default"
+            self._refuse(source, made, "can't list key {}, which gets a field from its default_factory", advice)
         if not (suspects := await self._unlisted(source, lacking)):
             return
         if marks := await self._registry.read(since=source._revisions() if isinstance(source, Snapshot) else None):
@@ -178,14 +183,14 @@ class DefaultsCheck:
         status, *current = await source.get_many([index.status_keys[0], *[each.key for each in suspects]])
         for before, now in zip(suspects, current, strict=True):
             if status and now and now.version == before.version:
-                self.known.refused = now.key
                 advice = "restore that default, or call check_indexes(repair=True) once all programs have the new one"
-                if varies(index, now):
-                    advice = "its default_factory gives each read another value, so put the record again"
-                raise IndexNotReady(
-                    f"{index} lists key {index.schema.short_key(now.key)!r:.200} under a former default of a field "
-                    f"that it lacks: {advice}" + ". Then take a new snapshot" * isinstance(source, Snapshot)
-                )
+                self._refuse(source, now, "lists key {} under a former default of a field that it lacks", advice)
+
+    def _refuse(self, source: Source, record: KeyValue, problem: str, advice: str) -> NoReturn:
+        """Raise IndexNotReady because of `record`, whose key goes into `problem`."""
+        self.known.refused, key = record.key, f"{self._index.schema.short_key(record.key)!r:.200}"
+        then = ". Then take a new snapshot" * isinstance(source, Snapshot)
+        raise IndexNotReady(f"{self._index} {problem.format(key)}: {advice}{then}")
 
     async def _unlisted(self, source: Source, records: list[KeyValue]) -> list[KeyValue]:
         """Return those of `records` that are valid, and have no entry."""
@@ -226,6 +231,11 @@ def is_claim_of(index: StoredIndex, stored: KeyValue | None) -> bool:
 def presumed_claim(client: IndexClient, index: StoredIndex) -> Condition:
     """Return the condition that this class still has its claim."""
     return Condition(index.defaults_key, DefaultsCheck(client, index).known.claim or _CHECKED + index.defaults)
+
+
+def _is_claim(stored: KeyValue) -> bool:
+    """Return whether the value of `defaults_key` is a claim of any class."""
+    return stored.value.startswith((_CHECKED, _UNCHECKED))
 
 
 def _recorded(stored: KeyValue | None) -> list[bytes]:

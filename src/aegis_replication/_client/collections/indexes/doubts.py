@@ -1,5 +1,6 @@
 """Which stored values another version of the program might read differently. A repair leaves those marked."""
 
+from contextlib import suppress
 from enum import Enum
 from typing import Any
 
@@ -50,9 +51,17 @@ def may_take_default(index: StoredIndex, data: bytes) -> bool:
     return any(field.defaults and not field.is_in(parsed) for field in index.fields)
 
 
-def varies(index: StoredIndex, stored: KeyValue) -> bool:
-    """Return whether a default's factory gives a record another entry at each read, so that none can list it."""
-    return index.has_varying_default and index.entry_if_valid(stored) != index.entry_if_valid(stored)
+def takes_factory(index: StoredIndex, stored: KeyValue) -> bool:
+    """Return whether a record gets an indexed value from a factory. Any read may give another, so no entry lists it."""
+    if not (index.has_factory and (entry := index.entry_if_valid(stored))):
+        return False
+    schema = index.schema
+    if schema.is_json and (lacking := [each for each in index.fields if each.may_take_factory(_parsed(stored.value))]):
+        with suppress(InvalidValue):  # only a field that a new write would show is known to be missing
+            rewritten = _parsed(schema.encode(stored.key, schema.value(stored)))
+            if any(each.is_in(rewritten) for each in lacking):
+                return True
+    return entry != index.entry_if_valid(stored)
 
 
 def _parsed(data: bytes) -> Any:

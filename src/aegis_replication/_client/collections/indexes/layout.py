@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from aegis_replication._client.collections.indexes.sources import IndexClient
-from aegis_replication._client.collections.indexes.values import NONE, VARYING, Field, encode_value
+from aegis_replication._client.collections.indexes.values import FACTORY, NONE, Field, encode_value
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.indexed_ranges import KnownStatus
 from aegis_replication.errors import IndexNotReady, InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
@@ -78,39 +78,30 @@ class StoredIndex:
         return b",".join([b"".join(each).hex().encode() for each in defaults]) if any(defaults) else b""
 
     @cached_property
-    def has_varying_default(self) -> bool:
-        """Whether a record that lacks an indexed field may get another value at each read."""
-        return any(VARYING in field.defaults for field in self.fields)
+    def has_factory(self) -> bool:
+        """Whether a record that lacks an indexed field may get its value from a factory."""
+        return any(FACTORY in field.defaults for field in self.fields)
 
     @cached_property
     def _default_starts(self) -> tuple[bytes, ...]:
-        """The possible beginnings of the entry of a record that lacks an indexed field, unless its default varies."""
-        first, *others = [[each for each in field.defaults if each != VARYING] for field in self.fields]
-        if any(others) or (self.fields[0].may_convert_defaults and any(first)):
+        """The possible beginnings of the entry of a record that takes a constant default of an indexed field."""
+        first, *others = [[each for each in field.defaults if each != FACTORY] for field in self.fields]
+        if any(others) or (self.fields[0].may_convert_defaults and first):
             return (self.entries,)
         return tuple([self.entries + default for default in first])
 
-    def may_hold_defaults(self, span: Span, *, is_exact: bool) -> bool:
-        """Return whether a record that lacks an indexed field may belong in `span`.
-
-        If the span `is_exact`, with one value for each field, a default that is new at each read can't fall into it.
-        """
-        if self.has_varying_default and not is_exact:
-            return True
+    def may_hold_defaults(self, span: Span) -> bool:
+        """Return whether a record that lacks an indexed field may belong in `span`."""
         starts = self._default_starts
-        return span[0].startswith(starts) or any(contains(span, start) for start in starts)
+        return self.has_factory or span[0].startswith(starts) or any(contains(span, start) for start in starts)
 
     def may_be_default(self, entry: bytes) -> bool:
-        """Return whether `entry` may be that of a record that lacks an indexed field."""
+        """Return whether `entry` may be that of a record that takes a constant default."""
         return entry.startswith(self._default_starts)
 
     def has_default(self, entry: bytes) -> bool:
-        """Return whether a unique `entry` may be that of a record that lacks an indexed field."""
-        return any(
-            field.has_computed_default or (each not in (NONE, VARYING) and each in entry)
-            for field in self.fields
-            for each in field.defaults
-        )
+        """Return whether a unique `entry` may be that of a record that takes a constant default."""
+        return any(each not in (NONE, FACTORY) and each in entry for field in self.fields for each in field.defaults)
 
     def entry_of(self, key: bytes, record: object) -> tuple[bytes, bool]:
         """Return the key of the entry for `record` at `key`, and whether it is unique. Raises InvalidValue."""

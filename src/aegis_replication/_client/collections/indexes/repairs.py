@@ -5,7 +5,12 @@ from functools import partial
 from typing import Any, Final
 
 from aegis_replication._client.collections.indexes.defaults import withdraw_other_defaults
-from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record, may_take_default, varies
+from aegis_replication._client.collections.indexes.doubts import (
+    has_fallback,
+    may_be_record,
+    may_take_default,
+    takes_factory,
+)
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
@@ -146,7 +151,7 @@ class Repair:
             await tx.put(entry, index.value_of(key))
         kept = {*found.duplicates, *found.invalid}
         if lacking := [each for each in self._lacking_fields(records) if each.key not in kept]:
-            is_listed = not any(varies(index, each) for each in lacking)
+            is_listed = not any(takes_factory(index, each) for each in lacking)
             self.has_other_defaults |= await withdraw_other_defaults(tx, index, keeps_own=is_listed)
         return found
 
