@@ -44,7 +44,9 @@ class AttributeMeanings:
 
     def _of(self, values: _Values) -> Meanings:
         """Return the meanings on which `values` of the attribute rely."""
-        meanings = dict(_meanings(self._info, self._path, values))
+        meanings: Meanings = {}
+        for path, names in _meanings(self._info, self._path, values):  # in a union, a list and a dict share a path
+            meanings[path] = meanings.get(path, {}) | names
         if self._is_dict:  # such an attribute is read from an array of pairs
             meanings[f"{self._path} (container)"] = {"type": "dict"}
         return meanings

@@ -10,7 +10,12 @@ from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, UNIONS_SUF
 _MERGED: Final = re.compile(r" \(merged \d+\)$")
 """The end of a path whose meanings were set apart in a merge. See `set_apart`."""
 
+_IF_NEVER_STORED: Final = (
+    ". The record doesn't say which struct was stored, so if this one has never been stored outside a union, give it "
+    "__only_in_unions__ = True"
+)
 _HOLDER_KINDS: Final = (FIELDS_SUFFIX, " (positions)")
+_CONTAINER: Final = " (container)"
 _KIND: Final = re.compile(r"( \(\w+\))?$")
 _STEP: Final = re.compile(r"(\[[^]]*\]|\.?[^.[(]+)(\([^)]*\))?")
 
@@ -36,10 +41,8 @@ def find_conflict(stored: Meanings, own: Meanings) -> str:
             # A struct whose own record in this shard contradicts this one can't be the one that was stored.
             is_excused = key == path and _contradict(stored[key], stored.get(each, {}))
             if not is_excused and (fault := _misreading(stored[key], own[each])):
-                return (
-                    f"{path} was stored with {fault[0]} in {each}: {fault[1]}. The record doesn't say which struct was "
-                    "stored, so if this one has never been stored outside a union, give it __only_in_unions__ = True"
-                )
+                advice = _IF_NEVER_STORED if _newly_tagged(path, each) else ""
+                return f"{path} was stored with {fault[0]} in {each}: {fault[1]}{advice}"
     return ""
 
 
@@ -110,10 +113,10 @@ def _readers(path: str, names: dict[str, str], own: Meanings) -> list[str]:
 
 
 def _bound_alternatives(path: str, names: dict[str, str], stored: Meanings, own: Meanings) -> list[str]:
-    """Return the paths of a class that add a tag to `path`, and so must agree with the `names` that were stored there.
+    """Return the paths of a class that must each agree with the `names` that were stored at `path`.
 
     Releases before 0.11.0 recorded no tag outside a union or within `Annotated`, so any struct that is now there may be
-    the stored one.
+    the stored one. And if the class has other containers on the way, any alternative may read the values.
     """
     if path.endswith(FIELDS_SUFFIX):
         return []
@@ -125,7 +128,7 @@ def _bound_alternatives(path: str, names: dict[str, str], stored: Meanings, own:
         each
         for each in alike
         if _places(each) in places
-        and (structs := _newly_tagged(path, each))
+        and ((structs := _newly_tagged(path, each)) or not unmoved)
         and declared.isdisjoint(structs)
         and not any(_is_read_elsewhere(path, each, reader) for reader in unmoved)
     ]
@@ -170,15 +173,14 @@ def _places(path: str) -> tuple[str, ...]:
 def _has_same_holders(path: str, reader: str, stored: Meanings, own: Meanings) -> bool:
     """Return whether the way to `reader` has a map for each stored map on that to `path`, and likewise each array."""
     (kind, steps), own_steps = _parse(path), _parse(reader)[1]
-    ends = [at for at, step in enumerate(steps) if step.place[0] == "."]
-    if kind == " (defaults)":  # they belong to the map or array at the path itself
-        ends.append(len(steps))
-    return all(
-        "".join(chain(*own_steps[:end], holder)) in own
-        for end in ends
-        for holder in _HOLDER_KINDS
-        if "".join(chain(*steps[:end], holder)) in stored
-    )
+    places = [*_places(path), *["."] * (kind == " (defaults)")]  # those belong to the holder at the path itself
+    for at, place in enumerate(places):
+        old, new = "".join(chain(*steps[:at])), "".join(chain(*own_steps[:at]))
+        if place == "[*]" and (old + _CONTAINER in stored) != (new + _CONTAINER in own):  # a list, and a dict
+            return False
+        if place[0] == "." and any(old + each in stored and new + each not in own for each in _HOLDER_KINDS):
+            return False
+    return True
 
 
 def _may_read(stored: _Step, own: _Step) -> bool:
