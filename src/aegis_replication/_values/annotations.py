@@ -71,8 +71,8 @@ def default_of(hint: Any, name: str) -> object:
     cls: Any = get_origin(hint) or hint
     default: Any
     if (field := getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None)) and name in field:
-        default = field[name]
-    elif hasattr(cls, "__struct_fields__"):
+        return _default_in(field[name])
+    if hasattr(cls, "__struct_fields__"):
         default = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False)).get(name, MISSING)
     elif is_typed_dict(cls):
         default = None if name in cls.__optional_keys__ else MISSING
@@ -83,8 +83,13 @@ def default_of(hint: Any, name: str) -> object:
         defaults = {each.name: each.default for each in declared} or getattr(cls, "_field_defaults", {})
         default = defaults.get(name, MISSING)
     if is_field_info(default):
-        return default.default if default.default_factory is None else _made_by(default.default_factory)
+        return _default_in(default)
     return _made_by(default.factory) if type(default).__name__ == "Factory" else default  # of msgspec and attrs
+
+
+def _default_in(info: Any) -> object:
+    """Return what `default_of` says of a result of `Field()`, from pydantic or SQLModel."""
+    return info.default if info.default_factory is None else _made_by(info.default_factory)
 
 
 def _made_by(factory: object) -> object:
@@ -93,11 +98,16 @@ def _made_by(factory: object) -> object:
 
 
 def stored_places(hint: Any, name: str) -> tuple[str | int, ...]:
-    """Return the names under which a class reads a field from a JSON object, or its position in an array."""
+    """Return the names under which a class reads a field from a JSON object, or its position in an array.
+
+    The field of a RootModel has neither.
+    """
     cls: Any = get_origin(hint) or hint
+    if getattr(cls, "__pydantic_root_model__", False):
+        return ()
     if name in (declared := getattr(cls, "__pydantic_fields__", {})):
-        alias = declared[name].validation_alias
-        return (alias, name) if isinstance(alias, str) and alias not in declared else (name,)
+        aliases = getattr(alias := declared[name].validation_alias, "choices", [alias])
+        return (*[each for each in aliases if isinstance(each, str) and each not in declared], name)
     if hasattr(cls, "__struct_fields__"):
         at, config = cls.__struct_fields__.index(name), cls.__struct_config__
         return (at + (config.tag is not None),) if config.array_like else (cls.__struct_encode_fields__[at],)

@@ -8,6 +8,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+import sqlmodel
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval
@@ -26,6 +27,9 @@ WITH_FACTORY: dict[str, Any] = {
         "User", [("plan", str, msgspec.field(default_factory=make))], array_like=True
     ),
     "model": lambda make: pydantic.create_model("User", plan=(str, pydantic.Field(default_factory=make))),
+    "SQLModel": lambda make: pydantic.create_model(
+        "User", __base__=sqlmodel.SQLModel, plan=(str, sqlmodel.Field(default_factory=make))
+    ),
     "attrs": lambda make: attrs.define(
         type("User", (), {"__annotations__": {"plan": str}, "plan": attrs.Factory(make)})
     ),
@@ -118,14 +122,29 @@ async def test_factory_is_not_called_while_all_records_have_its_field(db, style)
 
 
 @one_group
-async def test_field_of_a_factory_under_an_unusual_alias_does_not_count_as_missing(db) -> None:
-    aliased = pydantic.Field(default_factory=str, validation_alias=pydantic.AliasChoices("P"), serialization_alias="P")
+async def test_field_of_a_factory_under_a_former_alias_does_not_count_as_missing(db) -> None:
+    aliased = pydantic.Field(default_factory=str, validation_alias=pydantic.AliasChoices("P", "former"))
     users = users_of(db, kind := pydantic.create_model("User", plan=(str, aliased)))
 
+    await db.put("users/old", '{"former": "gold"}')
     await users.put("new", kind(P="gold"))
     await users.build_indexes()
 
-    assert await found(users, plan="gold") == ["new"]
+    assert await found(users, plan="gold") == ["new", "old"]
+
+
+@one_group
+async def test_record_that_lacks_the_field_of_a_factory_is_refused_if_a_union_has_two_names_for_it(db) -> None:
+    plan = [("plan", str, msgspec.field(default_factory=lambda: "paid"))]
+    kind = msgspec.defstruct("User", plan, tag=True) | msgspec.defstruct("Team", plan, tag=True, rename="upper")
+    await db.put("users/old", '{"type": "User"}')
+    users = users_of(db, kind)
+
+    with refused(NEEDS_VALUE):
+        await users.build_indexes()
+
+    await users.put("old", await users.get("old"))
+    assert await found(users, plan="paid") == ["old"]
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

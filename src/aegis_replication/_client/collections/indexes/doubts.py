@@ -55,11 +55,10 @@ def takes_factory(index: StoredIndex, stored: KeyValue) -> bool:
     """Return whether a record gets an indexed value from a factory. Any read may give another, so no entry lists it."""
     if not (index.has_factory and (entry := index.entry_if_valid(stored))):
         return False
-    schema = index.schema
-    if schema.is_json and (lacking := [each for each in index.fields if each.may_take_factory(_parsed(stored.value))]):
-        with suppress(InvalidValue):  # only a field that a new write would show is known to be missing
-            rewritten = _parsed(schema.encode(stored.key, schema.value(stored)))
-            if any(each.is_in(rewritten) for each in lacking):
+    schema, parsed = index.schema, _parsed(stored.value) if index.schema.is_json else None
+    if schema.is_json and any(each.may_take_factory(parsed) for each in index.fields):
+        with suppress(InvalidValue):  # a record that a new write wouldn't change has all that it can have
+            if _parsed(schema.encode(stored.key, schema.value(stored))) != parsed:
                 return True
     return entry != index.entry_if_valid(stored)
 
