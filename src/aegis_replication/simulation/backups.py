@@ -91,7 +91,7 @@ class BackupClient(ABC):
     def _begin_file(self, head: BackupHead) -> None:
         if self._draft is not None:
             self._draft.close()
-        self._draft = Draft(_BACKUP_PATH, self.disk)
+        self._draft = Draft(_BACKUP_PATH, self.disk).create()
         self._backup_writer = BackupWriter(_BACKUP_PATH, self._draft.handle, self.disk)
         self._backup_writer.begin(head)
         self._backup_header, self._offset = head, 0

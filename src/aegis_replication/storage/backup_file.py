@@ -58,7 +58,7 @@ def backup_draft(path: str, *, overwrite: bool) -> Draft:
     if os.path.exists(path) and not overwrite:
         raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
     try:
-        return Draft(target)
+        return Draft(target).create()
     except OSError as error:
         raise StorageError(f"{path}: {error.strerror}: give a writable path") from None
 

@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, Self
 
 from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.storage.files import Files, RealFiles
@@ -35,18 +35,29 @@ class Draft:
     """A new file with mode 0600 that becomes `target` at `publish`, or else vanishes at `close`.
 
     Where the system allows it, the file has no name until then, so that even a killed process leaves nothing behind.
-    Elsewhere it is named TARGET.RANDOM.part. The constructor and all methods raise OSError.
+    Elsewhere it is named TARGET.RANDOM.part. All methods raise OSError.
     """
 
+    handle = -1  # until `create`
+
     def __init__(self, target: str, files: Files | None = None) -> None:
-        """Create the file. On a simulated disk, `files`, its name isn't random."""
+        """Choose the name of the file. On a simulated disk, `files`, that isn't random."""
         self._files, self._target = files or RealFiles(), target
         self._directory, name = os.path.split(target)
         unique = "" if files else f".{os.urandom(6).hex()}"
         self._part = os.path.join(self._directory, f"{name[:50]}{unique}.part")
-        unnamed = None if files else RealFiles().create_unnamed(self._directory)
+        self._is_simulated, self._is_named = files is not None, False
+
+    def create(self) -> Self:
+        """Create the file. If a signal handler interrupts this, `close` still removes it."""
+        unnamed = None if self._is_simulated else RealFiles().create_unnamed(self._directory)
         self._is_named = unnamed is None
-        self.handle = self._files.open(self._part, "create") if unnamed is None else unnamed
+        try:
+            self.handle = self._files.open(self._part, "create") if unnamed is None else unnamed
+        except OSError:
+            self._is_named = False
+            raise
+        return self
 
     def publish(self) -> None:
         """Durably replace `target` with the file."""
@@ -61,19 +72,21 @@ class Draft:
 
     def close(self) -> None:
         """Close the file, and remove it unless it was published."""
-        self._files.close(self.handle)
-        with suppress(FileNotFoundError):
-            self._files.unlink(self._part)
+        if self.handle >= 0:
+            self._files.close(self.handle)
+        if self._is_named:
+            with suppress(FileNotFoundError):
+                self._files.unlink(self._part)
 
 
 @contextmanager
 def atomic_output(path: str | os.PathLike[str]) -> Iterator[BinaryIO]:
     """Yield a Draft as a file object. If the block succeeds, the file durably replaces `path`."""
-    try:
-        draft = Draft(resolve_output(path))
-    except OSError as error:
-        raise OSError(error.errno, error.strerror, os.fspath(path)) from None
-    with closing(draft):
+    with closing(Draft(resolve_output(path))) as draft:
+        try:
+            draft.create()
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, os.fspath(path)) from None
         with open(draft.handle, "wb", closefd=False) as sink:
             yield sink
         draft.publish()

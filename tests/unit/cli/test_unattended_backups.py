@@ -31,6 +31,7 @@ from aegis_replication.cli.main import main
 from aegis_replication.cli.target import Target
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.output_file import atomic_output
 from tests.support import variants
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import HUNG_SECONDS, until
@@ -233,6 +234,22 @@ def test_hangup_removes_a_draft_that_needs_a_name(command):
     with subprocess.Popen(words, preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL)) as process:
         until("the draft", visible_files)
         process.send_signal(signal.SIGHUP)
+
+    assert visible_files() == []
+
+
+@pytest.mark.long
+@pytest.mark.posix("Windows removes no open file")
+def test_interrupt_just_after_a_draft_has_got_its_name_removes_it(monkeypatch):
+    def create_and_interrupt(files, path, mode, create=RealFiles.open):
+        os.close(create(files, path, mode))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(RealFiles, "create_unnamed", lambda *_: None)
+    monkeypatch.setattr(RealFiles, "open", create_and_interrupt)
+
+    with pytest.raises(KeyboardInterrupt), atomic_output("out"):
+        pass
 
     assert visible_files() == []
 
