@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.sql_tokens import lower
 from aegis_replication._base.sqlite_files import error_code
 from aegis_replication.errors import CommandFailed
 from aegis_replication.sqlite._connection import GuardedConnection
@@ -55,7 +56,7 @@ def _fetch(cursor: sqlite3.Cursor) -> SqlResult:
 
 def _authorize(db: GuardedConnection, action: int, first: str | None, *rest: Any) -> int:
     """Refuse what any query's handler may not do, and also the node's own tables, which hold clients' results."""
-    name = (first or "").lower()
+    name = lower(first or "")
     if action == sqlite3.SQLITE_READ and (name.startswith("aegis_") or name in _RAW_TABLES):
         db._refuse(f"{name} belongs to the node: read your own tables")
     if action == sqlite3.SQLITE_PRAGMA and name in _ACTING_PRAGMAS:

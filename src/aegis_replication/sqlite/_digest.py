@@ -4,6 +4,7 @@ It leaves out whatever may differ between right replicas: the text of a definiti
 differently in each version of SQLite, and the structure of a full-text index or an R-tree.
 """
 
+import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -14,7 +15,6 @@ from xxhash import xxh3_128
 
 from aegis_replication._base.sqlite_files import DECLARATION_TABLE
 from aegis_replication.sqlite._connection import GuardedConnection
-from aegis_replication.sqlite._statements import tokens_of
 from aegis_replication.sqlite._tables import quoted, rowid_name, stored_columns
 
 _PART_ROWS, _PART_BYTES = 10_000, 2 * 2**20
@@ -29,6 +29,8 @@ _TABLES: Final = f"""select cast(name as blob), wr, type = 'shadow' and name glo
         or type = 'shadow' and (name glob '*_content' or name glob '*_rowid'))
     order by name"""
 _KEY: Final = "select cast(name as blob), cast(coll as blob), desc from pragma_index_xinfo(?) where key order by seqno"
+# The pieces of `schema` that are hashed. They aren't SQLite's tokens, but other ones would change every digest.
+_PIECE: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|("[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|\w+|\S)""", re.DOTALL)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -55,7 +57,7 @@ def digest_part(db: GuardedConnection, after: bytes | None) -> tuple[bytes, byte
 def _hash_from(db: GuardedConnection, start: _Position) -> tuple[bytes, bytes | None]:
     """Return the hash of a part, and the next position."""
     [(schema,)] = db.own("select cast(text as blob) from aegis_schema")
-    digest = xxh3_128(_encode((tokens_of(schema.decode()), db.own(_NAMES))))
+    digest = xxh3_128(_encode(([*filter(None, _PIECE.findall(schema.decode()))], db.own(_NAMES))))
     rows_left, bytes_left = _PART_ROWS, _PART_BYTES
     for name, lacks_rowid, is_rtree in db.own(_TABLES, start.table):
         position = start if name.decode() == start.table else _Position(name.decode())

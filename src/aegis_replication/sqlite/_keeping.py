@@ -37,7 +37,7 @@ class KeepingConnection(RecordingConnection):
 
     def end_dry_run(self, *, may_keep: bool) -> None:
         """Roll a dry run back, unless it `may_keep` its transaction, and a replay would do exactly the same."""
-        made, self.earlier = self.earlier, None
+        made, self.earlier, self._is_dry_run = self.earlier, None, False
         if not is_in_transaction(self):  # a conflict or a disk error has ended it
             return
         if may_keep and made and self._equals_its_replay():

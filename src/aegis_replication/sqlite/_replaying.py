@@ -216,7 +216,7 @@ class ReplayingConnection(GuardedConnection):
             outcome = f"fails here ({_QUOTED.sub('?', str(error))})"
         self._mark = mark
         # An empty statement can raise the error of the one before it.
-        if code != leaders_code and without_values(sql).strip("; \ufeff"):
+        if code != leaders_code and parse(sql).verb:
             raise Diverged(f"a statement from the leader {outcome}: {without_values(sql):.200}")
         if code and not is_in_transaction(self):
             raise Diverged(f"a statement from the leader ends the transaction here: {without_values(sql):.200}")

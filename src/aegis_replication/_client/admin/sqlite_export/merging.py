@@ -5,7 +5,6 @@ a local table that both halves of a split have inherited count once. Without a s
 shared if every shard has the same rows.
 """
 
-import re
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_128_intdigest
 
+from aegis_replication._base.sql_tokens import bare, lower, lower_texts
 from aegis_replication._base.sqlite_files import (
     DECLARATION_TABLE,
     SCHEMA_ORDER,
@@ -29,7 +29,7 @@ from aegis_replication.errors import InvalidArgument
 _DEFINITIONS: Final = (
     "select type, name, sql from sqlite_schema union select 'pragma', 'user_version', * from pragma_user_version"
 )
-_TABLES: Final = """select name, t.type, wr, iif(t.type = 'virtual', lower(sql), '')
+_TABLES: Final = """select name, t.type, wr, iif(t.type = 'virtual', sql, '')
     from pragma_table_list as t join sqlite_schema as s using (name)
     where schema = 'main' and s.type = 'table' and name not glob 'sqlite_*'"""
 _HAS_ROWID_COLUMN: Final = """select exists (select 1 from pragma_table_info(?1) where pk)
@@ -42,10 +42,7 @@ _MERGE_SEQUENCES: Final = """
     update main.sqlite_sequence as own
         set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
 """
-_COMMENT: Final = re.compile(r"""('[^']*'|"[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 _FTS5_OPTIONS: Final = "content", "columnsize"  # FTS5 takes an abbreviation for the first option that begins with it
-_MODULE: Final = re.compile(r"""\busing\W+(\w+)""")
-_OPTION: Final = re.compile(r"""[(,]\s*(\w+)\s*=\s*["'`\[]?([^"'`\],)]*)""")
 _CACHE_KIB: Final = 16 * 1024  # each added row may change another page of an index
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
 
@@ -76,7 +73,7 @@ def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
         tables, indexes = _find_tables(db)
         shared, divided = [], []
         for done, table in enumerate(tables):
-            count, kind = None, kinds.get(table.name.encode().lower())
+            count, kind = None, kinds.get(lower(table.name).encode())
             if kind in (None, "shared"):
                 with _refusing(f"table {table.name}"):
                     count = _count_if_shared(table, files, partial(on_step, "comparing, tables", done, len(tables)))
@@ -172,10 +169,10 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
         (name, kind, lacks_rowid, *_module_of(sql)) for name, kind, lacks_rowid, sql in sorted(db.execute(_TABLES))
     ]
     false_shadows = {
-        each.lower() for name, *_, module, options in listed for each in _unused_shadows(db, name, module, options)
+        lower(each) for name, *_, module, options in listed for each in _unused_shadows(db, name, module, options)
     }
     for name, kind, lacks_rowid, module, options in listed:
-        if kind == "shadow" and name.lower() not in false_shadows:
+        if kind == "shadow" and lower(name) not in false_shadows:
             continue
         if module in ("fts5vocab", "fts4aux", "fts3tokenize", "dbstat"):
             continue  # it only shows other tables
@@ -186,7 +183,7 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
             continue
         with _refusing(f"table {name}"):
             found = db.execute("select name, hidden from pragma_table_xinfo(?)", [name]).fetchall()
-        columns, taken = [quoted(each) for each, hidden in found if not hidden], {each.lower() for each, _ in found}
+        columns, taken = [quoted(each) for each, hidden in found if not hidden], {lower(each) for each, _ in found}
         rowid = next((each for each in ("_rowid_", "rowid", "oid") if each not in taken), "")
         if module.startswith("fts"):  # its row ids often refer to another table, so they count as a key
             columns, rowid = [rowid, *columns], ""
@@ -200,12 +197,17 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
 
 def _module_of(sql: str) -> tuple[str, dict[str, str]]:
     """Return the module and the options in a virtual table's definition, without their quotes; none for ""."""
-    found = _MODULE.search(sql := _COMMENT.sub(r"\1 ", sql))
-    module = found[1] if found else ""
-    options = _OPTION.findall(sql) if module != "fts3" else []  # FTS3 takes them for columns
-    if module == "fts5":
-        options = [(next((each for each in _FTS5_OPTIONS if each.startswith(name)), name), v) for name, v in options]
-    return module, {name: value.strip() for name, value in options}
+    if not (words := lower_texts(sql)):
+        return "", {}
+    module, *arguments = words[words.index("using") + 1 :]
+    module, options = bare(module), dict[str, str]()
+    if module == "fts3":  # which takes options for columns
+        return module, options
+    for before, name, sign, value in zip(*(arguments[skipped:] for skipped in range(4)), strict=False):
+        if before in ("(", ",") and sign == "=":
+            spelled_out = (each for each in _FTS5_OPTIONS if module == "fts5" and each.startswith(name))
+            options[next(spelled_out, name)] = "" if value in (",", ")") else bare(value)
+    return module, options
 
 
 def _unused_shadows(db: sqlite3.Connection, name: str, module: str, options: dict[str, str]) -> Iterator[str]:
