@@ -146,7 +146,7 @@ async def test_node_that_lost_its_disk_returns_after_its_removal(
     await until(lambda: "Remove 3 and add it again" in caplog.text)
 
     if way != "add":
-        await nodes.running[3].stop()  # a running node may learn the leader's term, and then never asks: a known issue
+        await nodes.running[3].stop()  # a running node may learn the leader's term, and then never asks: an open fault
     await nodes.db.remove_node(3)
     await nodes.wait_for_voters(1, "12")
     await nodes.wait_for_voters(2, "12")
