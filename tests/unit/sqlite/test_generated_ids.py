@@ -168,7 +168,7 @@ async def test_migration_cannot_invent_ids(shards, migration):
 
 @pytest.mark.parametrize("is_transaction", [False, True])
 @in_virtual_time
-async def test_command_that_runs_again_for_its_ids_keeps_the_earlier_ones_of_its_entry(monkeypatch, is_transaction):
+async def test_counter_moves_once_for_all_commands_of_an_entry(monkeypatch, is_transaction):
     builds = iter(range(100))
     monkeypatch.setattr(_replaying, "_platform", lambda: (next(builds),))  # so each replica verifies the checksums
     commands = [keyed("a", sql) for sql in ("insert into archive values (?1)", PLACE) * 2]

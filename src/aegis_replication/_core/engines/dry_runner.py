@@ -64,7 +64,12 @@ class DryRunner:
         self._decode = request_decoder(kinds := (*own.handlers, None), in_session=True)
         self._decode_body = request_decoder(kinds)
         self.position: int | None = None
-        self.agreement: Agreement | None = None  # of the last part
+        self._part = NO_COMMANDS  # of the last step
+
+    @property
+    def agreement(self) -> Agreement | None:
+        """The Agreement of the last part, if its command runs in all shards."""
+        return self._part.conditions[0] if self._part.conditions else None
 
     def run(self, commands: Sequence[bytes], stamp: int) -> tuple[int, dict[int, Failure]]:
         """Try the commands, and again without each that raises. An exception of `dry_run` itself halts the replica."""
@@ -122,10 +127,9 @@ class DryRunner:
         return False
 
     def _decode_part(self, step: bytes | None) -> list[Any]:
-        """Return the commands that a step carries, and note their Agreement."""
-        part = _part_in(step)
-        self.agreement = part.conditions[0] if part.conditions else None
-        return [self._decode_body(each.body) for each in part.operations]
+        """Return the commands that a step carries, and note their part."""
+        self._part = _part_in(step)
+        return [self._decode_body(each.body) for each in self._part.operations]
 
     def _repeat(self, progress: Progress) -> None:
         """Run the commands that have passed. They are decoded anew, since a handler may change its command."""

@@ -23,6 +23,7 @@ from aegis_replication._core.engines.dry_runner import (
     calls_in,
 )
 from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._core.transactions.commands import Agreement
 from aegis_replication._core.transactions.engine_steps import EnginePart, decode_step
 from aegis_replication.state_machine._adoption import Adopter, Tenure
 from aegis_replication.state_machine._request_codecs import needs_recording
@@ -63,8 +64,11 @@ class RecordingMachine(DryRunMachine, Protocol):
     def record_pruning(self) -> tuple[bytes | None, bytes]:
         """Call `prune` a few times, and return the next position and the changes."""
 
-    def agree(self, others: Sequence[bytes], run: Callable[[], Any]) -> tuple[Any, bytes]:
-        """Call `run`, which may change what all shards have. Return its result, and its checksum of that."""
+    def record_for_all(self, others: Sequence[bytes], run: Callable[[], Any]) -> tuple[Any, bytes, bytes]:
+        """Do as `record` for a command that may change what all shards have, and add its checksum of that.
+
+        `run` may be called twice.
+        """
 
     def is_settled(self) -> bool:
         """Return whether neither a split nor a transaction is about to change the rows."""
@@ -221,6 +225,8 @@ class Recorder(DryRunner):
             )
         elif type(self._command) is Ext:
             code, (result, changes) = recordings.OF_PRUNING, self._engine.record_pruning()
+        elif is_part and self.agreement:
+            code, (result, changes) = recordings.OF_HANDLERS, self._record_agreed(self.agreement)
         else:
             run = partial(self._run_part, calls) if is_part else self._run_command
             code, (result, changes) = recordings.OF_HANDLERS, self._engine.record(run)
@@ -232,11 +238,19 @@ class Recorder(DryRunner):
         """Return the result of the current command's handler, as a session keeps it."""
         return self._own.sendable(self._engine.try_command(self._command), self._command)
 
+    def _record_agreed(self, agreement: Agreement) -> tuple[tuple[bytes, ...] | Failure, bytes]:
+        """Record a part whose only command runs in all shards. Its second result is its checksum."""
+
+        def run() -> Any:
+            """Run the command as it was sent, since an earlier run may have changed its arguments."""
+            self._command = self._decode_body(self._part.operations[0].body)
+            return self._run_command()
+
+        result, changes, checksum = self._engine.record_for_all([*map(_decode_checksum, agreement.checksums)], run)
+        return self._own.collect_results((result, checksum)), changes
+
     def _run_part(self, calls: list[Any]) -> tuple[bytes, ...] | Failure:
         """Return the encoded results of a part's handlers, or the first Failure."""
-        if self.agreement:
-            result, checksum = self._engine.agree([*map(_decode_checksum, self.agreement.checksums)], self._run_command)
-            return self._own.collect_results((result, checksum))
 
         def results() -> Iterator[Any]:
             """Run each handler when its result is needed."""

@@ -31,8 +31,10 @@ class RecordingEngine(Protocol):
     def _aegis_record[Result](self, run: Callable[[], Result]) -> tuple[Result, bytes]:
         """Return the result of `run`, and the changes of the handlers that it has called."""
 
-    def _aegis_agree[Result](self, others: Sequence[bytes], run: Callable[[], Result]) -> tuple[Result, bytes]:
-        """Call `run`, whose command runs in all shards. Return its result, and its checksum of the shared tables."""
+    def _aegis_record_for_all[Result](
+        self, others: Sequence[bytes], run: Callable[[], Result]
+    ) -> tuple[Result, bytes, bytes]:
+        """Do as `_aegis_record` for a command that runs in all shards, and add its checksum of the shared tables."""
 
     def _aegis_refuse_shards(self, files: Iterable[Path], requests: Iterable[type]) -> str:
         """Return why the engine can't have shards, with a declaration for the tables in `files`; "" if it can."""
@@ -60,7 +62,7 @@ class RecordingAdapter(DryRunAdapter):
         super().__init__(engine)
         self._hooks, self._own = cast(RecordingEngine, engine), own
         self.record, self.replay = self._hooks._aegis_record, self._hooks._aegis_replay
-        self.agree, self.drop_dry_run = self._hooks._aegis_agree, self._hooks._aegis_drop_dry_run
+        self.record_for_all, self.drop_dry_run = self._hooks._aegis_record_for_all, self._hooks._aegis_drop_dry_run
         self.has_changed_schema, self._hooks._aegis_keeps_dry_runs = self._hooks._aegis_ends_batch, True
         self._hooks._aegis_has_checksums = False  # until its group is known to have that format
 

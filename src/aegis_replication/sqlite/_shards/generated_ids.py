@@ -7,9 +7,11 @@ A recovery can lower a counter: it may restart a shard empty, or from a copy tha
 keep rows with that shard's ids. So each recovery gives the shards new turns.
 """
 
+import sqlite3
 from typing import Final
 
 from aegis_replication._base.ids import FIRST_SHARD, GroupId
+from aegis_replication._base.sqlite_files import error_code
 from aegis_replication.errors import CommandFailed
 from aegis_replication.sqlite._connection import GuardedConnection
 from aegis_replication.sqlite._shards.schema import Table
@@ -39,6 +41,22 @@ def is_own_id(number: int, turn: int | None) -> bool:
     """Return whether an id is generated only in this turn."""
     block = number // _BLOCK_IDS
     return turn is not None and block >= turn and (block - turn) % _TURNS == 0
+
+
+def leaves_reserve(number: int, turn: int | None) -> bool:
+    """Return whether an id is of this turn, and so are all that one more command may generate after it."""
+    return number % _BLOCK_IDS < _BLOCK_IDS - _RESERVE_IDS and is_own_id(number, turn)
+
+
+def must_move_counter(db: GuardedConnection, table: Table, turn: int | None) -> bool:
+    """Return whether a table's next ids may be another shard's, although this shard has a block left for them."""
+    try:
+        counter = counter_of(db, table)
+    except sqlite3.DatabaseError as error:
+        if error_code(error) != sqlite3.SQLITE_CORRUPT:
+            raise
+        return False  # a damaged table fails only the commands that use it
+    return counter < _own_counter(counter, turn) <= _ID_HIGHEST - _RESERVE_IDS
 
 
 def counter_of(db: GuardedConnection, table: Table) -> int:
@@ -77,7 +95,7 @@ def count_own_ids(db: GuardedConnection, table: Table, turn: int | None, above: 
 
 def _own_counter(counter: int, turn: int | None) -> int:
     """Return `counter` if the shard may count on from it, and otherwise the start of the turn's next block."""
-    if turn is None or (is_own_id(counter, turn) and is_own_id(counter + _RESERVE_IDS, turn)):
+    if turn is None or leaves_reserve(counter, turn):
         return counter
     block = max(counter // _BLOCK_IDS + 1, turn)
     return (block + (turn - block) % _TURNS) * _BLOCK_IDS

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias
 from aegis_replication._core.engines.shards.batches import READING_BATCH
 from aegis_replication.errors import CommandFailed
 from aegis_replication.sqlite._connection import run_to_end, running
-from aegis_replication.sqlite._recording import Mark, RecordingConnection
+from aegis_replication.sqlite._recording import RecordingConnection
 from aegis_replication.sqlite._shards.adoption import Adoption
 from aegis_replication.sqlite._shards.batches import SEVERAL_KEYS
 from aegis_replication.sqlite._shards.declaration import Declaration
@@ -36,8 +36,6 @@ class ShardRules:
     _db: RecordingConnection  # the writer
     _own_rows: OwnRows  # its guard
     _writes: WriteCheck
-    _command: object  # that is running
-    _mark: Mark  # of its start
 
     def __init__(self, engine: StorageEngine, declaration: Declaration) -> None:
         self._engine, self.declaration = engine, declaration
@@ -50,13 +48,16 @@ class ShardRules:
         self._db, self._schema, self._own_rows = db, None, OwnRows(db, self._engine.replica.strategy == "hash")
         self.halves.forget()
         self.adoption.db = db
-        self._writes = WriteCheck(
-            self._engine, db, self._own_rows, self.declaration, self.halves, self._settle, self.rewind
-        )
+        self._writes = WriteCheck(self._engine, db, self._own_rows, self.declaration, self.halves, self._settle)
 
     def forget_schema(self) -> None:
         """Note that the writer's last transaction has changed the schema, or has tried to."""
         self._schema = None
+
+    def begin_dry_run(self) -> None:
+        """Look at the committed state, which the handlers then change."""
+        if self._schema is not None:
+            self._writes.check_counters()
 
     def read_schema(self, db: Any) -> Schema:
         """In any thread: return a connection's tables, placed as they are once the class's declaration is stored."""
@@ -98,7 +99,6 @@ class ShardRules:
         db = self._db
         if not db.can_edit_schema:  # entry format 15
             return handler(command)
-        self._mark, self._command = db.mark(), command
         if (schema := self._schema_for(command)) is None:
             return self.adoption.repair(partial(run_to_end, handler, command))
         if key_paths(type(command)):
@@ -109,19 +109,10 @@ class ShardRules:
         with self.adoption.watching():
             return self._writes.run(command, None, partial(run_to_end, handler, command))
 
-    def agree(self, others: Sequence[bytes], run: Callable[[], Any]) -> tuple[Any, bytes]:
-        """Call `run`, whose command may write shared tables. Return its result, and its checksum of those."""
+    def agree(self, others: Sequence[bytes], record: Callable[[], tuple[Any, bytes]]) -> tuple[Any, bytes, bytes]:
+        """Record a command that may write shared tables. Return its result, its changes, and its checksum of those."""
         self.adoption.hash_again()
-        return self._writes.agree(others, run)
-
-    def rewind(self) -> None:
-        """Undo all that the running command has done, so that its handler can run again."""
-        self._writes.restart(self._undo)
-
-    def _undo(self) -> None:
-        """Return to the state in which the running command's handler has begun."""
-        self._db.rewind(self._mark)
-        self._schema_for(self._command)
+        return self._writes.agree(others, record)
 
     def query(self, handler: Handler, query: object) -> Any:
         """In a reader: return the result of a query's handler. Raises CommandFailed if a split could change it."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from threading import get_ident
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from aegis_replication._core.transactions.commands import NEEDS_ALL_SHARDS
 from aegis_replication.errors import CommandFailed
@@ -13,11 +13,17 @@ from aegis_replication.sqlite._connection import running
 from aegis_replication.sqlite._recording import RecordingConnection
 from aegis_replication.sqlite._shards.declaration import Declaration
 from aegis_replication.sqlite._shards.faults import BAD_SCHEMA, MISPLACED_ROW
-from aegis_replication.sqlite._shards.generated_ids import OWN_STATEMENTS, REPEATING_ID, count_own_ids, turn_of
+from aegis_replication.sqlite._shards.generated_ids import (
+    OWN_STATEMENTS,
+    REPEATING_ID,
+    count_own_ids,
+    must_move_counter,
+    turn_of,
+)
 from aegis_replication.sqlite._shards.halves import Halves
 from aegis_replication.sqlite._shards.migration import Migration
 from aegis_replication.sqlite._shards.own_rows import OwnRows
-from aegis_replication.sqlite._shards.schema import Schema
+from aegis_replication.sqlite._shards.schema import Schema, Table
 from aegis_replication.sqlite._shards.shared_tables import checksum, redefined_tables
 from aegis_replication.sqlite._shards.table_uses import uses
 from aegis_replication.sqlite._shards.written_rows import WrittenRows, given_id_refusal
@@ -31,17 +37,17 @@ VARYING_ROW: Final = "VaryingRow"
 _LATER: Final = timedelta(days=400, hours=1, minutes=1, seconds=1.001)  # changes each field of a date and time
 _CHANGING_VERBS: Final = "create", "alter", "drop"
 _STATEMENTS_KEPT: Final = 256
+_NO_TURN: Final = -1
 
 
 class WriteCheck:
-    """The check of one writer.
+    """The check of one writer. `settle` checks and stores the declaration after a migration.
 
-    `settle` checks and stores the declaration after a migration, and `rewind` calls `restart`.
+    It calls each handler once. A command that needs a second run is undone, and its caller decodes it anew, because a
+    handler may change its arguments.
     """
 
     # Of the running command.
-    _keys: list[bytes] | None
-    _wants_own_ids: bool  # whether it has met a counter of ids in another shard's block
     _rows: WrittenRows
     _migration: Migration | None
 
@@ -53,40 +59,55 @@ class WriteCheck:
         declaration: Declaration,
         halves: Halves,
         settle: Callable[[str, Collection[str]], Schema],
-        rewind: Callable[[], None],
     ) -> None:
         self._engine, self._db, self._own_rows, self._declaration = engine, db, own_rows, declaration
-        self._halves, self._settle, self._rewind = halves, settle, rewind
+        self._halves, self._settle = halves, settle
         self._others: Sequence[bytes] | None = None  # the checksums of other shards, within `agree`
         self._checksum = b""
+        self._imagined: list[bytes | None] = []  # the result of `_imagine_other_shard`, once it has one
 
     def learn(self, schema: Schema) -> None:
         """Take the writer's current tables."""
         self._schema, self._version = schema, self._schema_version()
         self._fault_of = lru_cache(_STATEMENTS_KEPT)(partial(_statement_fault, schema, is_migration=False))
+        self._counted_turn: int | None = _NO_TURN  # in whose blocks all committed counters of ids are known to lie
 
     def _schema_version(self) -> int:
         """Return a number that each change of the schema raises."""
         return int(self._db.own("pragma schema_version")[0][0])
 
-    def agree(self, others: Sequence[bytes], run: Callable[[], Any]) -> tuple[Any, bytes]:
-        """Call `run`, whose command runs in all shards. Return its result, and its checksum of the shared tables."""
-        self._others, self._checksum = others, b""
+    def agree(self, others: Sequence[bytes], record: Callable[[], tuple[Any, bytes]]) -> tuple[Any, bytes, bytes]:
+        """Record a command that runs in all shards. Return its result, its changes, and its checksum of shared tables.
+
+        `record` is called again if its first run has only imagined another shard.
+        """
+        self._others, self._checksum, self._imagined = others, b"", []
         try:
-            return run(), self._checksum
+            result, changes = record()
+            if self._imagined:
+                result, changes = record()
+            return result, changes, self._checksum
         finally:
             self._others = None
 
     def run(self, command: object, keys: list[bytes] | None, handle: Callable[[], Any]) -> Any:
         """Return the result of `handle`, which runs a command's handler. `keys` is None if that has no ShardKey."""
-        self._keys, self._wants_own_ids = keys, False
-        self._watch()
+        db, replica = self._db, self._engine.replica
+        if (turn := turn_of(replica.shard, self._halves.recoveries)) != self._counted_turn:
+            self._move_counters(turn)
+        self._rows = db.triggers.watcher = rows = WrittenRows(replica, keys, turn)
+        self._migration = None
         try:
-            if keys is None and self._others is not None:
-                return self._run_in_all_shards(command, handle, self._others)
+            if keys is None:
+                self._migration = Migration(db, self._schema, self._declaration, rows)
+                db.around_statement = self._migration.run_statement
+                if self._others is not None:
+                    return self._run_in_all_shards(command, handle, self._others)
             result, _, shared = self._run_checked(command, handle)
         finally:
-            self._db.triggers.watcher = self._db.around_statement = None
+            db.triggers.watcher = db.around_statement = None
+            if rows.is_block_ending:
+                self._counted_turn = _NO_TURN
         if shared:
             raise CommandFailed(
                 NEEDS_ALL_SHARDS,
@@ -95,37 +116,12 @@ class WriteCheck:
             )
         return result
 
-    def _watch(self) -> None:
-        """Begin to watch a run of the handler."""
-        db, replica = self._db, self._engine.replica
-        self._rows = db.triggers.watcher = WrittenRows(
-            replica, self._keys, turn_of(replica.shard, self._halves.recoveries)
-        )
-        self._migration = None
-        if self._keys is None:
-            self._migration = Migration(db, self._schema, self._declaration, self._rows)
-            db.around_statement = self._migration.run_statement
-
-    def restart(self, undo: Callable[[], None]) -> None:
-        """Call `undo`, and forget what the handler has written."""
-        self._db.triggers.watcher = self._db.around_statement = None
-        undo()
-        self._watch()
-        if self._wants_own_ids:
-            for table in self._schema.sharded:
-                if table.counts_ids:
-                    count_own_ids(self._db, table, self._rows.turn)
-
     def _run_checked(self, command: object, handle: Callable[[], Any]) -> tuple[Any, Schema, dict[str, int | None]]:
         """Return the result of `handle`, the tables after it, and the changed shared ones as `checksum` takes them."""
         result = handle()
-        if self._rows.needs_own_ids:  # as after a split
-            self._wants_own_ids = True
-            self._rewind()
-            result = handle()
         db, rows, schema, migration = self._db, self._rows, self._schema, self._migration
-        if rows.needs_own_ids:
-            raise CommandFailed(REPEATING_ID, f"{type(command).__name__} generates too many ids: divide its work")
+        if rows.foreign_ids:
+            self._refuse_foreign_ids(command)
         if db.has_changed_schema and self._schema_version() != self._version:
             if migration is None:
                 problem = "has a key, so only one shard would get its new tables: send it without one, by call_all"
@@ -157,11 +153,38 @@ class WriteCheck:
             if fault := _statement_fault(schema, sql, is_migration=is_migration):
                 raise CommandFailed(fault[0], f"{type(command).__name__} {fault[1]}")
 
+    # --- the counters of ids ---
+
+    def check_counters(self) -> None:
+        """Before a dry run: spare its commands `_move_counters` if the committed counters need no move."""
+        turn = turn_of(self._engine.replica.shard, self._halves.recoveries)
+        if turn != self._counted_turn and not self._tables_to_move(turn):
+            self._counted_turn = turn
+
+    def _tables_to_move(self, turn: int | None) -> list[Table]:
+        """Return the tables whose counters must move into the shard's next block, as after a split."""
+        return [each for each in self._schema.sharded if each.counts_ids and must_move_counter(self._db, each, turn)]
+
+    def _move_counters(self, turn: int | None) -> None:
+        """Before a handler: let the ids that it generates be the shard's own."""
+        for table in self._tables_to_move(turn):
+            count_own_ids(self._db, table, turn)
+            self._db.set_last_rowid(0)
+
+    def _refuse_foreign_ids(self, command: object) -> NoReturn:
+        """Raise CommandFailed for a command that has generated an id of another shard."""
+        for table in filter(None, map(self._schema.tables.get, sorted(self._rows.foreign_ids))):
+            count_own_ids(self._db, table, self._rows.turn)  # which raises if the shard has no block left
+        raise CommandFailed(REPEATING_ID, f"{type(command).__name__} generates too many ids: divide its work")
+
     # --- the shared tables ---
 
     def _run_in_all_shards(self, command: object, handle: Callable[[], Any], others: Sequence[bytes]) -> Any:
         """Run a command that may change shared tables. Raises CommandFailed unless every shard changes them alike."""
-        imagined = self._imagine_other_shard(command, handle)
+        if not self._imagined:
+            self._imagined.append(self._imagine_other_shard(command, handle))
+            raise CommandFailed(VARYING_ROW, "this run is undone, and no caller gets its outcome")
+        [imagined] = self._imagined
         result, schema, shared = self._run_checked(command, handle)
         if type(result) is Failure:  # it waits for a pruning
             return result
@@ -181,7 +204,7 @@ class WriteCheck:
         return result
 
     def _imagine_other_shard(self, command: object, handle: Callable[[], Any]) -> bytes | None:
-        """Run a command later and on empty sharded tables, so that one shard refuses what several would. Undo that.
+        """Run a command later and on empty sharded tables, so that one shard refuses what several would.
 
         Return its checksum, which is empty if it has failed. Return None if a constraint has seen the hidden rows.
         """
@@ -189,13 +212,11 @@ class WriteCheck:
         self._set_clock(now + _LATER)
         try:
             hidden = partial(self._own_rows.run_on_no_rows, self._schema, handle)
-            found: bytes | None = checksum(self._db, *self._run_checked(command, hidden)[1:])
-        except Exception as error:  # `rewind` raises a fault of this replica
-            found = None if isinstance(error.__cause__ or error, sqlite3.IntegrityError) else b""
+            return checksum(self._db, *self._run_checked(command, hidden)[1:])
+        except Exception as error:  # the end of the handler raises a fault of this replica again
+            return None if isinstance(error.__cause__ or error, sqlite3.IntegrityError) else b""
         finally:
             self._set_clock(now)
-        self._rewind()
-        return found
 
     def _set_clock(self, now: datetime) -> None:
         """Set the engine's time, which no running handler may."""
