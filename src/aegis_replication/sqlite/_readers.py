@@ -26,6 +26,7 @@ class Readers:
         self._idle: list[GuardedConnection] = []
         self._period: object = object()  # a new one between any two commits, and None during one
         self._lock = Lock()  # guards both
+        self.schema_changes = 0  # the commits that may have changed the schema. The writer counts them
 
     def run(self, handler: Callable[[Any], Any], request: object, may_share: bool) -> Any:
         """Return the result of a handler. Unless it `may_share` a snapshot, its first read begins a new one."""
@@ -35,6 +36,9 @@ class Readers:
             db = db or self._connect()
             if not may_share:
                 db.end_snapshot()
+            if db.schema_changes != self.schema_changes:  # a pragma such as index_list wouldn't reload the schema
+                db.schema_changes = self.schema_changes
+                db.own("select 1 from sqlite_schema where 0")
             if self._containers.by_name:
                 return self._containers.guard(db.serve, handler, request)
             return db.serve(handler, request)

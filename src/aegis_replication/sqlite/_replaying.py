@@ -62,6 +62,7 @@ class ReplayingConnection(GuardedConnection):
         super()._replace_functions(clock)
         self.create_function("aegis_row", -1, self.triggers.on_row)
         self.create_function("aegis_placed_row", -1, self.triggers.on_placed_row)
+        self.create_function("aegis_tried_row", 2, self.triggers.on_tried_row)
         self.create_function("aegis_given_id", 2, self.triggers.on_given_id)
 
     def create_collation(self, *arguments: Any) -> None:

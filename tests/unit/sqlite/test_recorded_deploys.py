@@ -52,6 +52,26 @@ async def test_mistyped_handler_halts_nothing_and_its_leader_hands_over():
         assert (len(await it.rows()), it.halts()) == (1, [])
 
 
+@in_virtual_time
+async def test_acknowledged_entry_is_not_skipped_although_an_older_file_was_put_back(tmp_path, caplog):
+    def folding(fold):
+        return accounts(configure=lambda _, db: db.create_function("fold", 1, fold, deterministic=True))
+
+    async with deployment(folding(str.lower), size=1, directory=tmp_path) as it:
+        await it.db.call(command("insert into t values (fold('Ada'))"))
+        await it.cluster.stop("n1")
+        older = it.file_of("n1").read_bytes()
+        await it.cluster.start("n1")
+        await it.db.call(command("insert into t values (fold('Strauß'))"))
+        await it.cluster.stop("n1")
+        it.file_of("n1").write_bytes(older)
+        it.first = folding(str.casefold)
+
+        await it.cluster.start("n1")
+
+        await until(lambda: "stopped after a failure: the leader's statements write other rows" in caplog.text)
+
+
 # --- splits ---
 
 

@@ -200,3 +200,16 @@ async def test_with_shard_by_only_queries_with_keys_share_a_snapshot_and_its_sch
             await db.query_all(Names.every.request())
 
         assert [sum(part in each for each in statements) for part in ("savepoint", "schema_version")] == [3, 1]
+
+
+@pytest.mark.parametrize(
+    "sql", ["pragma index_list(u)", "pragma foreign_key_list(u)", "select * from pragma_index_list('u')"]
+)
+@in_virtual_time
+async def test_pragma_of_a_query_sees_a_table_that_is_newer_than_its_connection(sql):
+    async with sqlite_clusters.running() as (_, db):
+        assert await db.query(sqlite_clusters.query(sql)) == []
+
+        await db.call(sqlite_clusters.command("create table u (v unique references t (v))"))
+
+        assert len(await db.query(sqlite_clusters.query(sql))) == 1

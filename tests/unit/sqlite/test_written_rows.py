@@ -201,3 +201,24 @@ def test_check_machine_accepts_a_declared_engine_and_reports_a_refusal_by_the_ru
 
     with pytest.raises(AssertionError, match=r"refused by the rules of shard_by: .* whose name is b'tea'"):
         check_machine(Votes, [*commands, Votes.vote.request("Tea")], queries)
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+@pytest.mark.parametrize("declared_as", ["text primary key", "integer primary key", "text unique on conflict ignore"])
+@in_virtual_time
+async def test_insert_for_another_key_is_refused_although_a_conflict_skips_it(shards, declared_as):
+    def catch(engine, key):
+        with suppress(sqlite3.IntegrityError):
+            engine.db.execute("insert into votes values ('2', 1)")
+
+    async with declared(f"create table votes (name {declared_as}, count int)", VOTES[1], shards=shards) as db:
+        for name in "1", "2", "1":
+            await db.call(keyed(name, "insert or ignore into votes values (?1, 1)"))
+
+        for work in (
+            "insert or ignore into votes values ('2', 1)",
+            "insert into votes values ('2', 1) on conflict do nothing",
+            "insert into votes values ('2', 1) on conflict do update set count = 2 where count is null",
+            catch,
+        ):
+            await refusal("MisplacedRow", db.call(keyed("1", work)))

@@ -18,6 +18,7 @@ from aegis_replication._core.transactions.engine_steps import (
     is_step,
     part_of,
 )
+from aegis_replication.errors import readable
 from aegis_replication.state_machine._request_codecs import request_decoder
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import INVALID, Failure
@@ -29,6 +30,7 @@ from aegis_replication.state_machine.sessions import SessionForecast
 EMPTY_COMMAND: Final = msgspec.msgpack.encode((NO_SESSION, 0, 0, None))
 """Takes the place of a refused command in the log."""
 
+_NOTES_MAX: Final = 3
 _REPEAT_MS: Final = 20.0  # after which an exception ends the entry, instead of repeating the commands before it
 
 
@@ -152,9 +154,14 @@ class DryRunner:
     def _refusal(self, command: object, error: Exception) -> Failure:
         """Return the answer to a command whose handler has raised."""
         drop_tracebacks(error)
-        cause = ": ".join(describe_error(error))
+        cause = "; ".join([": ".join(describe_error(error)), *(f"{note:.200}" for note in _notes_of(error))])
         # No session remembers this status, so a client with an uncertain earlier attempt stays uncertain.
         return Failure(INVALID, f"{type(command).__name__} was refused, because its handler raised {cause}")
+
+
+def _notes_of(error: BaseException) -> list[str]:
+    """Return the last notes of an exception, which may say what to do about it."""
+    return [readable(str(note)) for note in getattr(error, "__notes__", ())][-_NOTES_MAX:]
 
 
 def calls_in(encoded: bytes | None) -> Sequence[OwnCall]:

@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from aegis_replication._base.ids import LogIndex
 from aegis_replication._base.timed_thread import record_progress
 from aegis_replication._core.engines.dry_runner import DryRunner
 from aegis_replication._core.engines.participant import EngineParticipant
@@ -111,6 +112,7 @@ class EngineAdapter:
         )
         self._sessions: dict[bytes, bytes] = {}
         self._is_open = self._is_in_transaction = False
+        self._committed: LogIndex = 0  # the last entry that this adapter has committed
         self.on_begun: Callable[[], None] = lambda: None  # called after the engine's `begin` for a batch
 
     @guarded
@@ -162,6 +164,8 @@ class EngineAdapter:
         self.checkpoints.release_unfinished()
         if self._is_open:
             self._is_open = self._is_in_transaction = False
+            if is_recorded(self.engine) and self._committed > self.machine.doubtful_index:
+                self._directories.note_doubtful(self._committed)  # somebody may put older files back
             self.engine.close()
 
     def sessions(self) -> Iterable[tuple[bytes, bytes]]:
@@ -199,7 +203,7 @@ class EngineAdapter:
         if self._transactional is not None:
             metadata.save(self._transactional, EntryId(term, index), rows)
         self.engine.commit()
-        self._is_in_transaction = False
+        self._is_in_transaction, self._committed = False, index
 
     @guarded
     def comparable_pieces(self) -> Iterator[bytes]:

@@ -63,9 +63,13 @@ class EngineDirectories:
         with suppress(FileNotFoundError):
             path.unlink()
             RealFiles().sync_directory(str(self._root))  # or the volume could bring it back to the system that wrote it
-        with suppress(OSError):  # a full disk
-            path.write_text(f"{boot_id()}\n{last_index}\n")
+        self.note_doubtful(last_index)
         return last_index
+
+    def note_doubtful(self, index: LogIndex) -> None:
+        """Note for `note_boot` that the entries up to `index` may have been applied, even if the files lack them."""
+        with suppress(OSError):  # a full disk
+            (self._root / BOOT_NAME).write_text(f"{boot_id()}\n{index}\n")
 
     def save_failed(self, command: object) -> Path:
         """Write the repr of a command to a file that only this user can read, and return its path. Raises OSError."""

@@ -120,6 +120,7 @@ class WriteCheck:
         """Return the result of `handle`, the tables after it, and the changed shared ones as `checksum` takes them."""
         result = handle()
         db, rows, schema, migration = self._db, self._rows, self._schema, self._migration
+        db.has_committed = False  # the handler has returned, so the advice for one that raises would mislead
         if rows.foreign_ids:
             self._refuse_foreign_ids(command)
         if db.has_changed_schema and self._schema_version() != self._version:
