@@ -70,6 +70,16 @@ groups:
             If it comes again, a command of a replicated class or a storage engine depends on more than the state and
             its arguments. Test an engine with `check_machine`.
 
+      - alert: AegisMajorityReplaced
+        expr: 2 * sum by (job, group) (aegis_state_kept) > sum by (job, group) (aegis_raft_is_voter)
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.job }}: most replicas of group {{ $labels.group }} have set their states aside"
+          description: >-
+            The state that has replaced them may be the wrong one. `aegis status` names the copies that the nodes keep.
+            Check your data against those, and delete them, which ends this alert.
+
       - alert: AegisReplicaStalled
         expr: max by (job, instance) (aegis_raft_stalled) == 1
         for: 1m

@@ -60,7 +60,7 @@ class KeepingConnection(RecordingConnection):
         if self._kept and not self._is_in_batch:
             self._is_in_batch = True
         else:
-            self.own("begin immediate")
+            self.begin_writing()
 
     def settle(self) -> None:
         """Undo the kept changes that aren't confirmed. Without a batch, that also ends the transaction."""
@@ -99,10 +99,16 @@ class KeepingConnection(RecordingConnection):
             self.settle()
         return RecordingConnection.serve(self, handler, request)
 
+    def give_up(self) -> None:
+        """Roll back the transaction, whether it is that of a kept dry run or of a batch that has failed."""
+        self._kept = []
+        if is_in_transaction(self):
+            self.own("rollback")
+
     def disconnect(self) -> None:
         """Close the connection. A cursor in an exception's traceback would otherwise keep the dry run's lock."""
-        self._is_in_batch = False
         try:
-            self.settle()
+            if self._kept:
+                self.give_up()
         finally:
             super().disconnect()

@@ -213,7 +213,9 @@ class ReplayingConnection(GuardedConnection):
             self._forget_failed_change()
             code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
             if code not in ERRORS_OF_ALL_REPLICAS:
-                raise
+                self._report(error)
+                if code != sqlite3.SQLITE_CORRUPT:  # which the leader hasn't met, so its state is the better one
+                    raise
             outcome = f"fails here ({_QUOTED.sub('?', str(error))})"
         self._mark = mark
         # An empty statement can raise the error of the one before it.

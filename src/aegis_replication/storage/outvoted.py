@@ -3,6 +3,7 @@
 Each group keeps its first copy, which is the likeliest to be right, and its last. Only an operator deletes them.
 """
 
+import re
 from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from typing import Final
@@ -20,6 +21,12 @@ def copy_name(group: int | str, exists: Callable[[str], bool]) -> str:
     """Return the name for the next copy of a group."""
     first = f"{OUTVOTED}-{group}-first"
     return f"{OUTVOTED}-{group}-last" if exists(first) else first
+
+
+def group_of(name: str) -> int | None:
+    """Return the group of the copy that has this name; None if `copy_name` doesn't give it."""
+    found = re.fullmatch(f"{OUTVOTED}-([0-9]{{1,10}})-(first|last)", name)
+    return int(found[1]) if found else None
 
 
 def write_copy(

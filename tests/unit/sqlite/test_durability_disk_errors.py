@@ -68,7 +68,7 @@ def careless(write, full_nodes):
 @pytest.mark.parametrize(
     "write", [execute, then_refuse, *variants.long(execute_many, execute_script, in_a_savepoint, then_write_less)]
 )
-async def test_a_full_follower_stops_and_applies_the_command_once_it_has_room(write):
+async def test_a_full_follower_halts_and_applies_the_command_once_it_has_room(write):
     full_nodes = {"n3"}
     async with aegis.LocalCluster(3, state_machine=careless(write, full_nodes), timeout=30) as cluster:
         await (db := cluster.client()).transfer_leader("n1")
@@ -77,11 +77,9 @@ async def test_a_full_follower_stops_and_applies_the_command_once_it_has_room(wr
         await db.call(Write("large", LARGE))
         await db.call(Write("small"))
 
-        await until(lambda: node.failure)
-        assert "database or disk is full" in str(node.failure)
+        await until(lambda: "has found a disk full. It resumes by itself" in node.status_report().home.repair)
         full_nodes.clear()
-        await cluster.kill("n3")
-        await cluster.start("n3")
+        await until(lambda: node.status_report().home.applied_index == node.status_report().home.last_index)
         await db.transfer_leader("n3")
         assert await db.query(Names()) == ["large", "small"]
 

@@ -97,8 +97,8 @@ async def test_a_lock_of_another_program_stops_the_node_with_its_cause_and_loses
 async def test_a_query_that_cannot_open_the_database_names_the_limit_of_open_files(tmp_path, monkeypatch):
     connect = _engine.GuardedConnection
 
-    def connect_writers_only(path, configure, clock, seconds):
-        return connect(path if clock else str(tmp_path / "absent" / "engine.db"), configure, clock, seconds)
+    def connect_writers_only(path, configure, clock, *more):
+        return connect(path if clock else str(tmp_path / "absent" / "engine.db"), configure, clock, *more)
 
     async with aegis.open(state_machine=Notes, timeout=30) as db:
         with monkeypatch.context() as patch:

@@ -86,7 +86,7 @@ class DryRuns:
         if done.error is not None and self._culprit():
             # The replica halts only after that reply has left, or the call's retries would halt each leader in turn.
             self._refuse_culprit(_NOT_UNDONE, effects)
-            self._tasks.start_dry_run(lambda: None, lambda *_: done.result())
+            self._tasks.start_dry_run(lambda: None, lambda _, effects: self._finish(basis, done, effects))
             return
         self._basis = None
         count, refusals = done.result()

@@ -150,6 +150,7 @@ class FrozenBackups:
                 if now_ms >= backup.kept_until_ms:
                     raise Unavailable("the backup has expired")
                 for frozen in backup.groups.values():
+                    frozen.check_state()
                     if frozen.awaits_engine:  # which may never catch up if it has halted, or is stuck
                         self._check_leader(frozen)
                 if backup.caller is not None:
@@ -273,6 +274,11 @@ class FrozenGroup:
         # An engine's commands may outlast any pause, so the pause only fixes the index at which it will be frozen.
         index = self.replica.applied if self.replica.commands.tasks is None else log.committed
         return index == (log.last_index if is_draining else log.committed) and log.term_at(index) == self._term
+
+    def check_state(self) -> None:
+        """Raise Unavailable if an engine has given up its files, so that the client turns to an intact replica."""
+        if (healing := self.replica.healing) is not None and healing.has_given_up:
+            raise Unavailable(f"group {self.replica.group} on {self.replica.node}: {healing.describe()}")
 
     def check_unchanged(self) -> None:
         """Raise Unavailable if the replica has committed an entry since it was frozen."""

@@ -673,7 +673,7 @@ class Groups:
     def _on_task_done(self, event: MachineTaskDone) -> None:
         """Tell a replica that a task of its machine has ended."""
         if replica := self._replica(event.group):
-            replica.commands.on_task_done(event, self._effects)
+            replica.on_task_done(event, self._effects)
 
     def _on_chunk_read(self, event: ChunkRead) -> None:
         """Pass a snapshot chunk that the host has read to the replica that sends it."""

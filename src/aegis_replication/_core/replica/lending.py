@@ -1,4 +1,4 @@
-"""Fetches a state from any member while the group has no leader.
+"""Fetches a state from any member while the group has no leader, or one whose files have a flaw.
 
 Replicas without a state can't lead, and refuse their votes to a member with a shorter log. That member would then
 never lead either, so it lends its state instead. A snapshot holds only committed entries, so it is valid in any term.
@@ -7,7 +7,7 @@ never lead either, so it lends its state instead. A snapshot holds only committe
 from math import inf
 from typing import TypeGuard
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import NodeId, Term
 from aegis_replication._core.consensus import internal
 from aegis_replication._core.consensus.messages import (
     NO_TERM,
@@ -21,6 +21,7 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.healing import Healing
 from aegis_replication._core.replica.replacement import Replacement
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication.log import NOTHING, EntryId
@@ -30,22 +31,31 @@ from aegis_replication.log.frames import FORMAT_LENDING
 class Lending:
     """One replica's part in lending: it asks one member at a time, and answers those that ask."""
 
-    def __init__(self, raft: Raft, commands: Commands, flow: SnapshotFlow, replacement: Replacement) -> None:
+    def __init__(
+        self, raft: Raft, commands: Commands, flow: SnapshotFlow, replacement: Replacement, healing: Healing | None
+    ) -> None:
         self._raft, self._commands, self._flow, self._replacement = raft, commands, flow, replacement
+        self._healing = healing
+        self._flawed_term: Term = 0  # whose leader has said that it can send no state
         # The refusals of this round, and the entry that they concern.
         self._declined: dict[NodeId, StateDeclined] = {}
         self._wanted = NOTHING
         self._due_ms = -inf
 
     def ask(self, now_ms: float, effects: Effects) -> None:
-        """For a replica without a state: ask the next member. After a round of refusals, relay or skip the entry."""
+        """For a replica without a state: ask the next member. After a round of refusals, look for a way out."""
         raft, flow = self._raft, self._flow
-        if raft.leader is not None:
+        can_return = self._healing is not None and self._healing.can_return
+        if leader := raft.leader if raft.term != self._flawed_term else None:
             flow.lender, self._declined = None, {}
-            return
+            if not can_return:
+                return
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + 2 * raft.config.heartbeat_interval_ms
+        if leader:  # which answers only if its own files have a flaw
+            effects.messages.append((leader, raft.group, StateAsked(raft.repair.wanted_state)))
+            return
         wanted, others = raft.repair.wanted_state, sorted(raft.configurations.members - {raft.node})
         if wanted != self._wanted:
             self._wanted, self._declined = wanted, {}
@@ -57,18 +67,25 @@ class Lending:
         if flow.lender is not None:
             effects.messages.append((flow.lender, raft.group, StateAsked(wanted)))
             return
-        declined, self._declined = self._declined, {}
-        is_unanimous = able == others and all(declined[node].has_never_applied for node in others)
-        lacking = [node for node in able if declined[node].lacks_entry]
-        can_return = (
-            self._commands.divergence is not None and raft.configurations.oldest_index <= self._commands.applied
-        )
-        if lacking and can_return:
+        declined, self._declined = {node: self._declined[node] for node in able}, {}
+        self._act_on_refusals(wanted, declined, others)
+
+    def _act_on_refusals(self, wanted: EntryId, declined: dict[NodeId, StateDeclined], others: list[NodeId]) -> None:
+        """After all connected members have declined: relay the entry, skip it, or return to flawed files."""
+        raft, commands, healing = self._raft, self._commands, self._healing
+        can_return = healing is not None and healing.can_return
+        voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
+        lacking = [node for node, each in declined.items() if each.lacks_entry and not each.has_no_intact_state]
+        can_relay = (can_return or commands.divergence) and raft.configurations.oldest_index <= commands.applied
+        is_unanimous = [*declined] == others and all(each.has_never_applied for each in declined.values())
+        if healing and can_return and all(node in declined and declined[node].has_no_intact_state for node in voters):
+            healing.return_to_files()
+        elif lacking and can_relay and raft.leader is None:
             self._replacement.relay(wanted.index, lacking)
         elif is_unanimous and self._replacement.has_never_applied(wanted):
             self._replacement.withdraw(wanted.index)
         elif not others:
-            self._commands.give_up()
+            commands.give_up()
 
     def on_message(self, source: NodeId, message: LendingMessage, now_ms: float, effects: Effects) -> None:
         """Handle a request for this replica's state, a refusal, a lent chunk, or the reply to one."""
@@ -79,6 +96,8 @@ class Lending:
             self._answer(source, message.entry, now_ms, effects)
         elif isinstance(message, SnapshotReply):
             flow.on_borrower_reply(source, message, now_ms)
+        elif isinstance(message, StateDeclined) and source == raft.leader and raft.term != self._flawed_term:
+            self._flawed_term = raft.term if message.has_no_intact_state else self._flawed_term
         elif source != flow.lender or not raft.repair.lacks_state:
             return
         elif isinstance(message, InstallSnapshot):
@@ -89,14 +108,16 @@ class Lending:
     def _answer(self, source: NodeId, wanted: EntryId, now_ms: float, effects: Effects) -> None:
         """Lend a state that includes the entry `wanted`, or decline. A leader sends its state as to any follower."""
         commands, replacement = self._commands, self._replacement
-        if self._raft.is_leader:
+        is_flawed = self._healing is not None and self._healing.has_no_intact_state
+        if self._raft.is_leader and not is_flawed:
             return
-        if commands.status.is_usable and replacement.verdict is None and commands.applied >= wanted.index:
+        may_lend = commands.status.is_usable and replacement.verdict is None and not is_flawed
+        if may_lend and commands.applied >= wanted.index:
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:
             log = self._raft.log
             lacks_entry = commands.status.is_usable and log.committed < wanted.index and not log.has_whole(wanted)
-            answer = StateDeclined(wanted, replacement.has_never_applied(wanted), lacks_entry)
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted), lacks_entry, is_flawed)
             effects.messages.append((source, self._raft.group, answer))
 
 

@@ -85,6 +85,7 @@ def engine_machine(
         adapter.published_range, machine.misplaced = lambda: own.published_range, lambda: adapter.misplaced
     if is_recorded(engine):
         machine.tester = Recorder(RecordingAdapter(engine, own), own, machine)
+        machine.health = cast(RecordingEngine, engine)._aegis_health
         machine.adopter = cast(RecordingEngine, engine)._aegis_adopter
     elif isinstance(engine, DryRunFirst):
         machine.tester = DryRunner(DryRunAdapter(engine), own, machine)
@@ -147,6 +148,8 @@ class EngineAdapter:
         try:
             position, self._sessions = metadata.load(self._transactional)
         except metadata.NotStored as error:
+            if is_recorded(self.engine):  # SQLite takes a lost file, or one of no bytes, for an empty database
+                self.machine.health.note_damage("its engine's file has lost its contents")
             raise StorageError(
                 f"{self._directories.live} has no metadata: if files were lost, move that directory away, so that the "
                 f"node fetches the state from its peers, or restore a backup; otherwise, {error}"
@@ -208,6 +211,7 @@ class EngineAdapter:
     @guarded
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the engine's digest of the part at which `walk` starts as the only piece, and note where it ends."""
+        self.machine.health.look_for_edit()  # which no command may come to notice
         after = [msgspec.msgpack.decode(self.machine.walk.start)] if self.machine.walk.start else []
         found: Any = self.engine.digest(*after)
         digest, position = found if isinstance(found, tuple) and len(found) == 2 else (found, None)
@@ -242,6 +246,8 @@ class EngineAdapter:
         if self._directories.keeps_replaced and self._is_open and not self._is_in_transaction:
             self._write_out()
         self.close()
+        self._directories.keeps_replaced |= bool(self.machine.health.flaw)
+        self.machine.health.forget()
         if self._transactional is not None:
             self._open(draft)
             metadata.replace(self._transactional, position, rows)

@@ -1,15 +1,17 @@
 """The metadata that a TransactionalEngine stores for its node: the last applied entry, and the sessions."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
+from aegis_replication._base.ids import LogIndex
 from aegis_replication.errors import StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.state_machine.base import SessionRows
 from aegis_replication.storage_engine import TransactionalEngine
 
-_POSITION: Final = b"position"  # the name of a session is longer
+POSITION: Final = b"position"  # the name of a session is longer
 
 
 class NotStored(StorageError):
@@ -18,15 +20,25 @@ class NotStored(StorageError):
 
 def save(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:
     """Store the position and the changed sessions within the current transaction."""
-    engine.save_metadata({**rows, _POSITION: msgspec.msgpack.encode((position.term, position.index))})
+    engine.save_metadata({**rows, POSITION: msgspec.msgpack.encode((position.term, position.index))})
 
 
 def load(engine: TransactionalEngine) -> tuple[EntryId, dict[bytes, bytes]]:
     """Return the stored position and sessions. Raises NotStored if there is no position."""
     rows = dict(engine.load_metadata())
-    if _POSITION not in rows:
+    if POSITION not in rows:
         raise _not_stored(engine)
-    return EntryId(*msgspec.msgpack.decode(rows.pop(_POSITION), type=tuple[int, int])), rows
+    return _decode_position(rows.pop(POSITION)), rows
+
+
+def index_in(rows: Mapping[bytes, bytes]) -> LogIndex:
+    """Return the index of the position among stored rows; 0 if there is none."""
+    return _decode_position(rows[POSITION]).index if POSITION in rows else 0
+
+
+def _decode_position(stored: bytes) -> EntryId:
+    """Return a position from its stored form."""
+    return EntryId(*msgspec.msgpack.decode(stored, type=tuple[int, int]))
 
 
 def save_durably(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:

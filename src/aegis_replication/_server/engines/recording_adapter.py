@@ -11,6 +11,7 @@ from aegis_replication._core.engines.shards.recorded_pruning import RecordedShar
 from aegis_replication._server.engines.dry_run_adapter import DryRunAdapter
 from aegis_replication.log import Entry
 from aegis_replication.state_machine._adoption import Adopter
+from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.storage_engine import Splittable, StorageEngine
 
 _PRUNING_BYTES: Final = 2**19  # of changes, after which a recording takes no further call of `prune`
@@ -23,6 +24,10 @@ class RecordingEngine(Protocol):
     skipped_entries: Any
     _aegis_has_checksums: bool
     _aegis_keeps_dry_runs: bool
+
+    @property
+    def _aegis_health(self) -> FileHealth:
+        """The health of its file."""
 
     @property
     def _aegis_adopter(self) -> Adopter | None:

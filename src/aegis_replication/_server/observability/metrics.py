@@ -72,6 +72,7 @@ METRICS: Final = (
     _histogram("raft_proposal_duration", "time from appending an entry to applying it", "group"),
     _counter("raft_messages_dropped", "invalid peer messages", "group"),
     _gauge("state_differing_replicas", "replicas whose state has diverged", "group"),
+    _gauge("state_kept", "1 while the node keeps a state that was damaged or has differed; else absent", "group"),
     _gauge("state_compared_index", "index of the last state comparison", "group"),
     _gauge("raft_peer_match_lag_entries", "entries that the peer hasn't acknowledged; leader only", "group", "peer"),
     _gauge("raft_peer_last_contact_seconds", "time since the peer's last message; leader only", "group", "peer"),
