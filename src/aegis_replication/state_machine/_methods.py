@@ -59,8 +59,8 @@ class MethodRequests:
         if "return" not in hints:
             raise InvalidArgument(f"{name} has no return annotation: add `-> None` or the type")
         parameters = [*inspect.signature(function).parameters.values()][1:]
-        fields = {each: self._field(name, each, hints) for each in parameters}
-        by_keyword = [fields.pop(each) for each in [*fields] if each.kind is each.KEYWORD_ONLY]
+        fields = {each.name: self._field(name, each, hints) for each in parameters}
+        by_keyword = [fields.pop(each.name) for each in parameters if each.kind is each.KEYWORD_ONLY]
         base: Any = Command if self.is_command else Query
         define = partial(msgspec.defstruct, name, module=function.__module__, array_like=False, tag_field=METHOD_FIELD)
         declared = {"__orig_bases__": (base[hints["return"]],), **({"adds_data": True} if self._adds_data else {})}

@@ -1,6 +1,7 @@
 """A marked method of an SQLiteEngine is a request, which takes the path of a request class."""
 
 import asyncio
+from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
@@ -303,3 +304,67 @@ async def test_engine_that_logs_its_commands_cannot_have_methods_or_commands_wit
         with pytest.raises(aegis.InvalidArgument, match=reason):
             async with running(engine):
                 pass
+
+
+class Page(BaseModel):
+    size: int = 20
+
+
+@dataclass(eq=False)
+class Basket:
+    items: list[str]
+
+
+@dataclass(frozen=True)
+class Order:
+    by: str = "name"
+
+
+USUAL_ORDER, EMPTY_BASKET = Order(), Basket([])
+
+
+class Tagging:
+    @aegis.command
+    def tag(self, tags: list[str] = [], counts: dict[str, int] = {}, *, page: Page = Page()) -> list[int]:  # noqa: B006, B008
+        tags.append("new")
+        counts["new"] = counts.get("new", 0) + 1
+        page.size += 1
+        return [len(tags), counts["new"], page.size]
+
+
+class Tags(Tagging, Votes):
+    @aegis.command
+    def tag_twice(self) -> list[list[int]]:
+        return [self.tag(), self.tag(["given"])]
+
+    @aegis.query
+    def fill(self, basket: Basket = EMPTY_BASKET, order: Order = USUAL_ORDER) -> tuple[int, bool]:
+        basket.items.append("tea")
+        return len(basket.items), order is USUAL_ORDER
+
+
+@in_virtual_time
+async def test_each_run_of_a_method_gets_a_fresh_mutable_default():
+    async with running(Tags) as (_, db):
+        tags = db.machine(Tags)
+
+        assert [await tags.tag(), await tags.tag()] == [[1, 1, 21]] * 2
+        assert await tags.tag_twice() == [[1, 1, 21], [2, 1, 21]]
+        assert await tags.tag(["a"], page=Page(size=1)) == [2, 1, 2]
+
+
+@in_virtual_time
+async def test_default_is_copied_only_if_it_can_change():
+    async with running(Tags) as (_, db):
+        assert [await db.machine(Tags).fill(), await db.machine(Tags).fill()] == [(1, True)] * 2
+
+
+@in_virtual_time
+async def test_override_and_its_call_of_super_get_fresh_defaults():
+    class Overriding(Tags):
+        def tag(self, tags=["own"], counts=None, *, page=None):  # noqa: B006
+            tags.append("new")
+            return [len(tags), *super().tag()]
+
+    async with running(Overriding) as (_, db):
+        assert [await db.machine(Tags).tag(), await db.machine(Tags).tag()] == [[2, 1, 1, 21]] * 2
