@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from functools import wraps
+from types import new_class
 from typing import Any, ClassVar
 
 import pytest
@@ -41,6 +42,11 @@ def command(work):
 
 def query(work):
     return Ask(_register(work))
+
+
+def request_for(result):
+    """Return a class of commands whose result has this type."""
+    return new_class("Asked", (Command[result],))
 
 
 class Scripted(SQLiteEngine):

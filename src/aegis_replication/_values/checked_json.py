@@ -17,9 +17,10 @@ class CheckedJson(ABC):
     """A JSON codec that encodes only values that it can restore."""
 
     checks_class = True  # a record must be of its class, while a field may hold an equal value, as 0 for a Decimal
+    may_narrow = False  # whether an instance of a subclass may lose the fields that its declared class lacks
 
     def __init__(self, kind: Any) -> None:
-        self._kind, self._round_trip = kind, RoundTrip(kind)
+        self._kind, self._round_trip = kind, RoundTrip(kind, may_narrow=self.may_narrow)
 
     def encode(self, value: Any, /) -> bytes:
         """Return `value` as JSON. Raises FieldError if readers would get an error or another value."""

@@ -43,12 +43,19 @@ class ValueChanged(FieldError):
     """A valid value would be read back as another one. The reason names types, but never values."""
 
 
-class RoundTrip:
-    """Compares the values of one type field by field, whatever `__eq__` their classes have."""
+class SubclassFieldLost(ValueChanged):
+    """A value holds an instance of a subclass, with a field that the declared class lacks."""
 
-    def __init__(self, kind: Any) -> None:
+
+class RoundTrip:
+    """Compares the values of one type field by field, whatever `__eq__` their classes have.
+
+    If it `may_narrow`, an instance of a subclass may lose the fields that the declared class lacks.
+    """
+
+    def __init__(self, kind: Any, *, may_narrow: bool = False) -> None:
         parts = parts_of(kind)
-        self._kind, self._is_lossy = kind, _is_lossy(kind)
+        self._kind, self._is_lossy, self._may_narrow = kind, _is_lossy(kind), may_narrow
         self._has_times = any(each is time for each in parts)
         keys = [item for each in parts if is_typed_dict(each) for item in (field_types(each) or {}).items()]
         self._keys, self._lossy_keys = {name for name, _ in keys}, {name for name, hint in keys if _is_lossy(hint)}
@@ -63,7 +70,7 @@ class RoundTrip:
         classes = {_class_of(each) for each in hints if is_dataclass(_class_of(each))}
         nested = {_class_of(each) for each in hints if _class_of(each) in classes and _nests_own_equality(each)}
         flat = () if is_ambiguous else classes - nested
-        self._field_getters = {cls: attrgetter(*names) for cls in flat if (names := _compared_fields(cls))}
+        self._field_getters = {cls: attrgetter(*names) for cls in flat if (names := compared_fields(cls))}
 
     def check(self, written: Any, read: Any) -> None:
         """Raise ValueChanged unless `read` is equivalent to `written`."""
@@ -110,10 +117,11 @@ class RoundTrip:
         """Return the corresponding parts of two values, with their names. Raises ValueChanged if there are none."""
         given: Any = type(written)
         found: Any = type(read)
-        if (names := _compared_fields(found)) is not None and self._is_compatible_class(given, found):
-            if given is not found and (lost := {*(_compared_fields(given) or ())}.difference(names)):
+        if (names := compared_fields(found)) is not None and self._is_compatible_class(given, found):
+            must_keep = given is not found and not self._may_narrow
+            if must_keep and (lost := {*(compared_fields(given) or ())}.difference(names)):
                 why = f"{found.__name__} lacks this field of {given.__name__}: declare that class, or convert it"
-                raise ValueChanged(min(lost), why)
+                raise SubclassFieldLost(min(lost), why)
             before, after = _values(written, names), _values(read, names)
             if given is found and (extras := (before.keys() ^ after.keys()) - {*names}):
                 raise ValueChanged(min(extras), _CHANGED)
@@ -132,7 +140,7 @@ class RoundTrip:
                 raise ValueChanged("", "a set wouldn't find a local time of a clock change: give the datetime in UTC")
             pairs = zip(sorted(written - read, key=repr), sorted(read - written, key=repr), strict=True)
             return [("[...]", *pair) for pair in pairs]
-        is_other_class = (names is not None and _compared_fields(given) is not None) or (
+        is_other_class = (names is not None and compared_fields(given) is not None) or (
             isinstance(written, Enum) and isinstance(read, Enum) and written is not read
         )
         if not is_other_class:
@@ -185,7 +193,7 @@ def require_zones_kept(value: Any) -> None:
         parts = (*value, *value.values())
     elif isinstance(value, list | tuple | deque | Set):
         parts = value
-    elif type(value) not in _ATOMS and (names := _compared_fields(value.__class__)):
+    elif type(value) not in _ATOMS and (names := compared_fields(value.__class__)):
         parts = _values(value, names).values()
     for part in parts:
         require_zones_kept(part)
@@ -230,7 +238,7 @@ def _field_hints(cls: Any) -> dict[Any, Any]:
 
 
 @lru_cache(maxsize=1024)
-def _compared_fields(cls: Any) -> tuple[str, ...] | None:
+def compared_fields(cls: Any) -> tuple[str, ...] | None:
     """Return the names of the fields that must be preserved; None for a class without fields."""
     if (types := field_types(cls)) is None:
         return None

@@ -10,7 +10,7 @@ from msgspec.msgpack import Ext
 
 from aegis_replication._base.typed_decoders import parts_of
 from aegis_replication._values.annotations import is_model
-from aegis_replication._values.models import MODEL_CODE, as_model, pack_argument, pack_model, unpack_model
+from aegis_replication._values.models import MODEL_CODE, as_model, pack_argument, pack_result, unpack_model
 from aegis_replication._values.subclasses import subclass_check
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._requests import (
@@ -62,7 +62,7 @@ def result_encoder(kind: type) -> Callable[[Any], Any] | None:
     check = subclass_check(declared)
     if not (models := models_in(declared)):
         return partial(_checked, check, lambda result: result) if check else None
-    encode = _encoder_with(models, pack_model, declared)
+    encode = _encoder_with(models, pack_result, declared)
 
     def with_models(result: Any) -> msgspec.Raw:
         """Return the encoded result, with its declared models."""

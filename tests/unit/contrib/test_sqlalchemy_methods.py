@@ -2,8 +2,9 @@
 
 import pytest
 from pydantic import BaseModel
-from sqlalchemy import ForeignKey, select
+from sqlalchemy import ForeignKey, inspect, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+from sqlalchemy.orm.exc import DetachedInstanceError
 
 import aegis_replication as aegis
 from aegis_replication.contrib.sqlalchemy import SQLAlchemyEngine
@@ -88,3 +89,52 @@ async def test_object_that_does_not_fit_its_model_undoes_the_command():
             await db.machine(Library).add_wrongly("ada")
 
         assert await db.machine(Library).authors() == []
+
+
+@pytest.fixture(scope="module")
+def shelves():
+    """Return an engine with SQLModel's tables, which have a relationship."""
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Named(sqlmodel.SQLModel, registry=sqlmodel.main.registry()):
+        name: str = "unnamed"
+
+    class Volume(Named, table=True):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+        shelf: int | None = sqlmodel.Field(default=None, foreign_key="shelf.id")
+
+    class Shelf(Named, table=True):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+        volumes: list[Volume] = sqlmodel.Relationship()
+
+    class Shelves(SQLAlchemyEngine):
+        kind, session_class = "shelves", sqlmodel.Session
+        schema = """create table shelf (id integer primary key, name);
+            create table volume (id integer primary key, name, shelf)"""
+
+        @aegis.command
+        def add(self, name: str) -> tuple[Shelf, Volume, Named]:
+            with self.session() as session:
+                session.add(shelf := Shelf(name=name, volumes=[volume := Volume(name="Notes")]))
+                session.commit()  # expires them
+            return shelf, volume, shelf
+
+    return Shelves
+
+
+@in_virtual_time
+async def test_model_of_a_table_loads_its_expired_columns_instead_of_arriving_with_defaults(shelves):
+    async with running(shelves) as (_, db):
+        shelf, _, named = await db.machine(shelves).add("top")
+
+    assert (shelf.model_dump(), named.model_dump()) == ({"id": 1, "name": "top"}, {"name": "top"})
+
+
+@in_virtual_time
+async def test_relationship_of_a_result_raises_instead_of_passing_for_empty(shelves):
+    async with running(shelves) as (_, db):
+        shelf, volume, _ = await db.machine(shelves).add("top")
+
+    with pytest.raises(DetachedInstanceError, match="volumes"):
+        _ = shelf.volumes
+    assert inspect(volume).transient  # it has no relationship, so a session would still insert it

@@ -11,13 +11,14 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, SecretStr, create_model, field_validator, model_validator
+from pydantic import BaseModel, Field, SecretStr, SerializeAsAny, create_model, field_validator, model_validator
 
 import aegis_replication as aegis
 from aegis_replication.sqlite import SQLiteEngine
-from aegis_replication.state_machine._request_codecs import encode_request
+from aegis_replication.state_machine._request_codecs import encode_request, result_encoder
+from aegis_replication.state_machine._requests import result_decoder
 from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, handles
-from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
+from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, request_for, running  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
@@ -226,6 +227,58 @@ async def test_value_that_would_arrive_changed_is_refused_and_changes_nothing():
         with pytest.raises(aegis.InvalidCommand, match=r"Shop.save: Input should be a valid decimal"):
             await shop.save({"unitPrice": "much"})
         assert await shop.rows() == 0
+
+
+class User(BaseModel):
+    name: str
+    city: str = "London"
+
+
+class StoredUser(User):
+    password_hash: str
+
+
+class Team(BaseModel):
+    members: list[SerializeAsAny[User]]
+
+
+@dataclass
+class Visit:
+    user: User
+
+
+STORED_ADA, ADA = StoredUser(name="ada", password_hash="hunter2"), User(name="ada")
+
+
+@pytest.mark.parametrize(
+    ("declared", "returned", "expected"),
+    [
+        (User, STORED_ADA, ADA),
+        (dict[str, list[User | None]], {"a": [STORED_ADA, None]}, {"a": [ADA, None]}),
+        (Team, Team(members=[STORED_ADA]), Team(members=[ADA])),
+        (Team, {"members": [STORED_ADA]}, Team(members=[ADA])),
+        (Visit, Visit(STORED_ADA), Visit(ADA)),
+    ],
+    ids=["alone", "containers", "model", "dict", "dataclass"],
+)
+def test_result_of_a_subclass_of_a_model_is_sent_without_its_further_fields(declared, returned, expected):
+    kind = request_for(declared)
+
+    sent = bytes(result_encoder(kind)(returned))
+
+    assert result_decoder(kind).decode(sent) == expected
+    assert b"hunter2" not in sent
+    assert b"password_hash" not in sent
+
+
+def test_each_place_of_a_result_gets_its_own_declared_model():
+    kind = request_for(tuple[User, StoredUser])
+
+    sent = bytes(result_encoder(kind)((STORED_ADA, STORED_ADA)))
+
+    user, stored = result_decoder(kind).decode(sent)
+    assert (user, user.model_fields_set, stored) == (ADA, {"name"}, STORED_ADA)
+    assert sent.count(b"hunter2") == 1
 
 
 @in_virtual_time
