@@ -7,4 +7,5 @@ Reading order:
 1. `annotations`: the fields of dataclasses, structs and models.
 2. `round_trip`, `field_errors`: the comparison of a value with its decoded copy, and where they differ.
 3. `unions`: the refusal of a type that would crash msgspec.
+4. `models`, `subclasses`, `hooks`, `booleans`: the arguments and results of an engine's requests.
 """

@@ -42,9 +42,10 @@ def _is_mutable(value: Any) -> bool:
         return True
     if isinstance(value, tuple | frozenset):
         return any(map(_is_mutable, value))
-    if not (names := field_types(type(value))):
+    cls: Any = type(value)
+    if not (names := field_types(cls)):
         return False
-    return type(value).__hash__ is object.__hash__ or any(_is_mutable(getattr(value, name, None)) for name in names)
+    return cls.__hash__ is object.__hash__ or any(_is_mutable(getattr(value, name, None)) for name in names)
 
 
 def _with_copies(method: Any, defaults: dict[str, tuple[int | None, Any]]) -> Callable[..., Any]:

@@ -5,11 +5,14 @@ from functools import lru_cache, partial
 from typing import Any, Final, Union
 
 import msgspec
-from msgspec.inspect import AnyType
+from msgspec.inspect import AnyType, UnionType
 from msgspec.msgpack import Ext
 
-from aegis_replication._base.typed_decoders import parts_of
+from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._base.typed_decoders import parts_of, prepare_field_names
 from aegis_replication._values.annotations import is_model
+from aegis_replication._values.booleans import boolean_converter
+from aegis_replication._values.hooks import has_hooks, require_unchanged
 from aegis_replication._values.models import MODEL_CODE, as_model, pack_argument, pack_result, unpack_model
 from aegis_replication._values.subclasses import subclass_check
 from aegis_replication.errors import UNDECODABLE
@@ -19,13 +22,21 @@ from aegis_replication.state_machine._requests import (
     Query,
     is_method_request,
     models_in,
+    result_decoder,
     result_type,
 )
-from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.base import Failure, SessionCommand
 from aegis_replication.state_machine.commands import as_sendable, encode_query
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST
 
+RESULT_BYTES_MAX: Final = 7 * 1024 * 1024
+"""The size of the largest result. Its reply fits the lowest limit that a client may have."""
+
+_PLAIN_CLASSES: Final = type(None), bool, int, float, str
 _ANY_CALL: Final = dict[str, msgspec.Raw]
 _DEPLOY_FIRST: Final = "deploy an addition to all nodes before its callers"
+
+type _Converter = Callable[[Any], Any] | None
 
 
 def encode_request(request: Any) -> bytes:
@@ -36,6 +47,9 @@ def encode_request(request: Any) -> bytes:
 def _request_encoder(kind: type) -> Callable[[Any], bytes]:
     """Return the function that encodes the requests of `kind`."""
     encode = _encoder_with(models, pack_argument, kind) if (models := _models_of_request(kind)) else encode_query
+    if has_hooks(kind):
+        prepare_field_names(kind)
+        encode = partial(_encode_unchanged, encode, msgspec.msgpack.Decoder(kind, dec_hook=unpack_model).decode)
     check = subclass_check(kind, is_exact=True)
     return partial(_checked, check, encode) if check else encode
 
@@ -53,22 +67,59 @@ def needs_recording(kind: type) -> bool:
     return is_method_request(kind) or bool(_models_of_request(kind))
 
 
-def result_encoder(kind: type) -> Callable[[Any], Any] | None:
-    """Return the function that checks a handler's result, and encodes it if it declares models; None if none is needed.
+def result_encoder(kind: type, *, must_fit: bool = False) -> Callable[[Any], Any] | None:
+    """Return the function that checks a handler's result, and may encode it; None if none is needed.
 
-    That function raises TypeError or ValueError.
+    That function raises TypeError or ValueError for a result that would arrive changed. If the result `must_fit`, it
+    also raises for one that a caller couldn't read.
     """
     declared = result_type(kind)
-    check = subclass_check(declared)
-    if not (models := models_in(declared)):
+    check, models, is_hooked = subclass_check(declared), models_in(declared), has_hooks(declared)
+    if not (models or is_hooked or must_fit):
         return partial(_checked, check, lambda result: result) if check else None
-    encode = _encoder_with(models, pack_result, declared)
+    encode = _encoder_with(models, pack_result, declared) if models else encode_query
+    decode, with_booleans = result_decoder(kind).decode, boolean_converter(declared)
 
-    def with_models(result: Any) -> msgspec.Raw:
+    def encoded_result(result: Any) -> msgspec.Raw:
         """Return the encoded result, with its declared models."""
-        return msgspec.Raw(encode(msgspec.convert(result, declared, dec_hook=as_model)))
+        if check:
+            check(result)
+        if models:
+            result = msgspec.convert(with_booleans(result) if with_booleans else result, declared, dec_hook=as_model)
+        if must_fit:
+            encoded, received = _fitted(encode, decode, with_booleans, result)
+            if is_hooked:
+                _require_unchanged(encode, result, encoded, received)
+            return msgspec.Raw(encoded)
+        return msgspec.Raw(_encode_unchanged(encode, result_reader(kind), result) if is_hooked else encode(result))
 
-    return partial(_checked, check, with_models) if check else with_models
+    return encoded_result
+
+
+def plain_result_test(kind: type) -> Callable[[Any], bool]:
+    """Return a quick test for those results of `kind` that are sure to arrive as they are, such as a declared int."""
+    info = msgspec.inspect.type_info(result_type(kind))
+    members = info.types if isinstance(info, UnionType) else (info,)
+    classes = {cls for cls in _PLAIN_CLASSES if AnyType() in members or msgspec.inspect.type_info(cls) in members}
+
+    def is_plain(result: Any) -> bool:
+        """Return whether the result needs no check."""
+        if (cls := type(result)) not in classes:
+            return cls is Failure
+        if cls is int:
+            return bool(INTEGER_LOWEST <= result <= INTEGER_HIGHEST)
+        return cls is not str or (result.isascii() and len(result) < RESULT_BYTES_MAX // 2)
+
+    return is_plain
+
+
+def _result_reader(kind: type) -> Callable[[Any], Any]:
+    """Return the function with which a caller decodes the results of `kind`. For a bool, it also takes 1 and 0."""
+    decode, with_booleans = result_decoder(kind).decode, boolean_converter(result_type(kind))
+    return (lambda encoded: _read(decode, with_booleans, encoded)[1]) if with_booleans else decode
+
+
+result_reader: Callable[[type], Callable[[Any], Any]] = lru_cache(maxsize=1024)(_result_reader)
 
 
 def union_of(kinds: Iterable[Any]) -> Any:
@@ -125,6 +176,54 @@ def _checked(check: Callable[[Any], None], encode: Callable[[Any], Any], value: 
     """Encode a value that passes `check`."""
     check(value)
     return encode(value)
+
+
+def _encode_unchanged(encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], value: Any) -> bytes:
+    """Encode a value whose type has hooks. Raises FieldError if they would change it at the receiver."""
+    encoded = encode(value)
+    try:
+        received = decode(encoded)
+    except Exception as error:  # of a hook, too. The receiver reports that
+        raise_unless_own(error, decode, encoded)
+        return encoded
+    _require_unchanged(encode, value, encoded, received)
+    return encoded
+
+
+def _require_unchanged(encode: Callable[[Any], bytes], value: Any, encoded: bytes, received: Any) -> None:
+    """Raise FieldError if a hook has changed the value that was decoded. Equal bytes spare the slow comparison."""
+    if encode(received) != encoded:
+        require_unchanged(value, received, encode)
+
+
+def _fitted(
+    encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], with_booleans: _Converter, result: Any
+) -> tuple[bytes, Any]:
+    """Return a result's bytes, and what a caller reads from them. Raises TypeError or ValueError if it can't."""
+    try:
+        encoded = encode(result)
+    except TypeError as error:
+        raise TypeError(f"{error}: return plain values, such as tuple(row), or the fields of a model") from error
+    except RecursionError as error:
+        raise ValueError("it contains itself, or nests too deeply: return a flatter value") from error
+    if len(encoded) > RESULT_BYTES_MAX:
+        raise ValueError(f"it has {len(encoded):,} bytes, and the limit is {RESULT_BYTES_MAX:,}: return less")
+    try:
+        return _read(decode, with_booleans, encoded)
+    except Exception as error:  # of a hook, too
+        cause = error if isinstance(error, UNDECODABLE) else f"{type(error).__name__}: {error}"
+        raise ValueError(f"{cause}: let the handler return its declared type") from error
+
+
+def _read(decode: Callable[[bytes], Any], with_booleans: _Converter, encoded: bytes) -> tuple[bytes, Any]:
+    """Return a result's bytes, with True and False for 1 and 0 where it declares a bool, and the decoded result."""
+    try:
+        return encoded, decode(encoded)
+    except msgspec.ValidationError:
+        if with_booleans is None:
+            raise
+    encoded = encode_query(with_booleans(msgspec.msgpack.decode(encoded)))
+    return encoded, decode(encoded)
 
 
 def _encoder_with(

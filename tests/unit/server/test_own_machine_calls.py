@@ -13,9 +13,10 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import LocalCluster
 from aegis_replication._classes.member_programs import describe_commands, machine_names
+from aegis_replication.state_machine._request_codecs import RESULT_BYTES_MAX
 from aegis_replication.state_machine.base import FAILED, INVALID, Failure
 from aegis_replication.state_machine.commands import Delete, Get, Put
-from aegis_replication.state_machine.own import RESULT_BYTES_MAX, MachineFailed, OwnMachine
+from aegis_replication.state_machine.own import MachineFailed, OwnMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.own_machines import Add, Journal, Lines, journal_with
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
