@@ -102,13 +102,15 @@ def _refuse(source: str, obstacles: list[str]) -> None:
 
 
 def _copy(source: Path, copy: Path, on_step: OnStep) -> None:
-    """Copy the database as of one moment, with what its WAL holds."""
+    """Copy the database as of one moment, with what its WAL holds, and without the statistics of ANALYZE."""
     if Path(f"{source}-shm").exists() or not _needs_side_files(source):
         _copy_pages(source, copy, on_step)
     else:
         _copy_files(source, copy, on_step)
     with closing(sqlite3.connect(copy)) as db:
         db.execute("pragma journal_mode = delete")
+        for number in "1234":  # they are no data, and would go stale, because no command may renew them
+            db.execute(f"drop table if exists sqlite_stat{number}")
         [(page_bytes,)] = db.execute("pragma page_size")
     if source.stat().st_size % page_bytes:  # SQLite would fill the last page with zeros
         raise sqlite3.DatabaseError("it ends within a page")

@@ -118,6 +118,15 @@ def test_restore_undoes_the_transaction_of_a_crashed_program_only_in_its_copy(tm
     assert (tmp_path / "app.db-journal").exists()
 
 
+def test_restore_drops_the_statistics_of_analyze_only_in_its_copy(tmp_path):
+    source = write(tmp_path / "app.db", "create table t (v unique); insert into t values (1), (2); analyze")
+    before = source.read_bytes()
+
+    found = ask(source, "select v from t union all select name from sqlite_schema where name glob 'sqlite_stat*'")
+
+    assert (found, source.read_bytes()) == ([[1], [2]], before)
+
+
 def test_one_error_names_each_broken_key_and_refused_feature(tmp_path):
     with closing(sqlite3.connect(tmp_path / "app.db")) as program:
         program.create_function("slug", 1, str, deterministic=True)
@@ -157,7 +166,6 @@ def test_one_error_names_each_broken_key_and_refused_feature(tmp_path):
         "table words: no such collation sequence: german",
         "trigger drawn: random() differs",
         "trigger drawn: salt() may differ",
-        "drop table sqlite_stat1",
     ):
         assert expected in text
 
