@@ -170,6 +170,32 @@ def test_one_error_names_each_broken_key_and_refused_feature(tmp_path):
         assert expected in text
 
 
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "create table t (at default (unixepoch('subsec')))",
+        "create table t (at default (STRFTIME(printf('%s%s', '%H', '%f'), ('SubSecond'))))",
+        "create table t (at); create trigger stamp after insert on t begin update t set at = datetime('subsec'); end",
+    ],
+    ids=["default", "strftime", "trigger"],
+)
+def test_subsec_in_place_of_a_time_is_refused_with_its_remedy(tmp_path, definition):
+    text = refusal(write(tmp_path / "app.db", definition), InvalidArgument)
+
+    assert "in place of a time differs between replicas: write 'now', 'subsec" in text
+
+
+def test_subsec_after_a_time_is_restored_and_takes_rows(tmp_path):
+    source = write(
+        tmp_path / "app.db",
+        """create table t (unit default ('subsec'), a default (datetime(unixepoch('now', 'subsec'), 'unixepoch')),
+            b default (strftime('%s', 'now', 'subsec')))""",
+    )
+
+    with sync.open(restore(source).directory, state_machine=Bare) as db:
+        assert db.call(command("insert into t default values returning unit")) == [["subsec"]]
+
+
 def test_error_lists_a_bounded_number_of_obstacles(tmp_path):
     source = write(tmp_path / "app.db", "".join(f"create table aegis_{number} (v);" for number in range(60)))
 
