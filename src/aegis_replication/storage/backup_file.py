@@ -38,9 +38,9 @@ _OTHER_FORMATS: Final = {
         "this is an SQLite file: found a cluster from it with `aegis restore FILE --state-machine MODULE:CLASS`, or "
         "with state_machine= in Python"
     ),
-    b"\x1f\x8b": "this is compressed with gzip: pipe it through `gzip -dc`, and give - as the file",
-    b"\x28\xb5\x2f\xfd": "this is compressed with zstd: pipe it through `zstd -dc`, and give - as the file",
-    b"\xfd7zXZ": "this is compressed with xz: pipe it through `xz -dc`, and give - as the file",
+    b"\x1f\x8b": "this is compressed with gzip: unpack it into a file with `gzip -dc`, and give that file",
+    b"\x28\xb5\x2f\xfd": "this is compressed with zstd: unpack it into a file with `zstd -dc`, and give that file",
+    b"\xfd7zXZ": "this is compressed with xz: unpack it into a file with `xz -dc`, and give that file",
     **dict.fromkeys(
         (b"\xff\xfe", b"\xef\xbb\xbf"),  # byte order marks
         "this was saved as text, as by PowerShell's > or |, which destroys a backup: run `aegis backup FILE` again",

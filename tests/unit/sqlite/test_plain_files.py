@@ -1,5 +1,6 @@
 """Tests of founding a cluster from a plain SQLite file."""
 
+import gzip
 import shutil
 import sqlite3
 from contextlib import closing
@@ -194,6 +195,15 @@ def test_subsec_after_a_time_is_restored_and_takes_rows(tmp_path):
 
     with sync.open(restore(source).directory, state_machine=Bare) as db:
         assert db.call(command("insert into t default values returning unit")) == [["subsec"]]
+
+
+@pytest.mark.parametrize("engine", [Bare, None])
+def test_compressed_file_gets_advice_that_works_for_an_sqlite_file(tmp_path, engine):
+    """A restore takes only a backup from a pipe."""
+    packed = tmp_path / "app.db.gz"
+    packed.write_bytes(gzip.compress(write(tmp_path / "app.db", "create table t (v)").read_bytes()))
+
+    assert "unpack it into a file with `gzip -dc`, and give that file" in refusal(packed, CorruptRecord, engine)
 
 
 def test_error_lists_a_bounded_number_of_obstacles(tmp_path):
