@@ -174,6 +174,18 @@ def test_rebuild_keeps_the_options_of_a_table_and_omits_its_comments(it):
     assert it.read("select * from t") == [("a", "n")]
 
 
+@pytest.mark.parametrize(
+    "columns", ['"Δ" int, "δ" int', "price$ int, price€ int", "a$b int, c", "नाम int, नाव int"]
+)
+def test_rebuild_keeps_columns_with_unusual_names(it, columns):
+    it.run(f"create table t (n int, {columns}); insert into t values (1, 2, 3)")
+
+    it.upgrade(batch("t", REQUIRE))
+
+    assert it.definition() == f"CREATE TABLE t ( n int NOT NULL, {columns} )"
+    assert it.read("select * from t") == [(1, 2, 3)]
+
+
 def test_parent_keeps_its_children_view_triggers_index_and_counter(it):
     it.run(FAMILY)
     others = "select sql from sqlite_schema where name not in ('p', 'alembic_version') and sql not null order by name"
@@ -390,7 +402,14 @@ def retype(it, old, value, new):
     ("old", "value", "new", "stored"),
     [
         ("text", "'12'", "Integer", 12),
-        ("text", "'1.50'", "Float", 1.5),
+        ("text", "'-12'", "Integer", -12),
+        ("text", "'1.5'", "Float", 1.5),
+        ("text", "'12'", "Float", 12.0),
+        ("text", "'12.0'", "Float", 12.0),
+        ("text", "'1e-05'", "Float", 0.00001),
+        ("text", "cast(1e20 as text)", "Float", 1e20),
+        ("text", "'19.90'", "Numeric(9, 2)", 19.9),
+        ("text", "'19.9'", "Numeric(9, 2)", 19.9),
         ("int", "12", "Text", "12"),
         ("float", "0.25", "Text", "0.25"),
         ("int", "5", "Numeric(9, 2)", 5),
@@ -412,6 +431,9 @@ def test_value_that_its_new_type_reads_unchanged_is_copied(it, old, value, new, 
     [
         ("text", "'12b'", "Integer"),
         ("text", "'01234'", "Integer"),
+        *(("text", f"'{each}'", "Integer") for each in ("+4915112345", " 12", "12 ", "1e3", "1.0", "-0")),
+        *(("text", f"'{each}'", "Float") for each in ("+1.5", "1.10", ".5", "1e3", "-0", "9007199254740993")),
+        *(("text", f"'{each}'", "Numeric(9, 2)") for each in ("+1.50", "01.50", "1.500", "1e3")),
         ("float", "1.5", "Integer"),
         ("int", "9007199254740993", "Float"),
         ("numeric(9, 4)", "1.2345", "Numeric(9, 2)"),
