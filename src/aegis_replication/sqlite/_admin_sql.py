@@ -19,10 +19,15 @@ _WRITING_VERBS: Final = frozenset((
 ))  # fmt: skip
 _ACTING_PRAGMAS: Final = "incremental_vacuum", "optimize", "shrink_memory", "wal_checkpoint"
 _RAW_TABLES: Final = "sqlite_dbpage", "sqlite_stmt"  # they would show the contents of the node's tables
+_VALUE_BYTES_MAX: Final = 4 * BYTES_MAX  # so that a statement can still search any value that a command has sent
 _ONLY_READS: Final = "`aegis sql` only reads: send a command of your engine to change rows or tables"
 _TOO_LARGE: Final = (
     f"the result exceeds {ROWS_MAX:,} rows or {BYTES_MAX // 2**20} MiB in one shard: add LIMIT, select less, or use "
     "`aegis export app.db`"
+)
+_VALUE_TOO_LARGE: Final = (
+    f"a value exceeds {_VALUE_BYTES_MAX // 2**20} MiB, and the result may have only {BYTES_MAX // 2**20} MiB in one "
+    "shard: select less, or use `aegis export app.db`"
 )
 
 
@@ -32,13 +37,18 @@ def run_sql(db: GuardedConnection, sql: str) -> SqlResult:
         raise CommandFailed(SQL_FAILED, _ONLY_READS)
     db.row_factory, db.text_factory = None, partial(bytes.decode, errors="backslashreplace")
     sqlite3.Connection.set_authorizer(db, partial(_authorize, db))  # this also expires the cached statements
+    # Unlike the check of each row, this limit refuses a value before it has filled the node's memory.
+    usual_bytes = sqlite3.Connection.getlimit(db, sqlite3.SQLITE_LIMIT_LENGTH)
+    sqlite3.Connection.setlimit(db, sqlite3.SQLITE_LIMIT_LENGTH, min(usual_bytes, _VALUE_BYTES_MAX))
     try:
         return _fetch(db.execute(sql))
     except (sqlite3.Error, ValueError) as error:
         if db.fault or error_code(error) == sqlite3.SQLITE_INTERRUPT:
             raise
-        raise CommandFailed(SQL_FAILED, _explain(str(error))) from None
+        is_too_large = error_code(error) == sqlite3.SQLITE_TOOBIG and usual_bytes >= _VALUE_BYTES_MAX
+        raise CommandFailed(SQL_FAILED, _VALUE_TOO_LARGE if is_too_large else _explain(str(error))) from None
     finally:
+        sqlite3.Connection.setlimit(db, sqlite3.SQLITE_LIMIT_LENGTH, usual_bytes)
         sqlite3.Connection.set_authorizer(db, db._authorize)
 
 

@@ -136,6 +136,15 @@ def test_sql_refuses_all_but_one_bounded_read_of_the_users_tables(aegis, serve):
     assert db.query(query("select v from t")) == [[1]]
 
 
+def test_sql_stops_building_a_huge_value_that_a_handler_may_still_build(aegis, serve):
+    db = serve(scripted(readers=1))
+    sql = """with recursive n (i) as (select 1 union all select i + 1 from n limit 17)
+        select length(group_concat(hex(zeroblob(1 << 19)), '')) from n"""
+
+    assert "a value exceeds 16 MiB" in aegis("sql", sql).err
+    assert db.query(query(sql)) == [[17 << 20]]
+
+
 def test_sql_reads_virtual_tables_and_the_schema(aegis, serve):
     tables = "create virtual table t using fts5(v); create virtual table r using rtree(id, a, b)"
     serve(scripted(schema=f"{tables}; insert into t values ('tea')"))

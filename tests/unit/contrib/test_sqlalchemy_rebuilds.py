@@ -174,9 +174,7 @@ def test_rebuild_keeps_the_options_of_a_table_and_omits_its_comments(it):
     assert it.read("select * from t") == [("a", "n")]
 
 
-@pytest.mark.parametrize(
-    "columns", ['"Δ" int, "δ" int', "price$ int, price€ int", "a$b int, c", "नाम int, नाव int"]
-)
+@pytest.mark.parametrize("columns", ['"Δ" int, "δ" int', "price$ int, price€ int", "a$b int, c", "नाम int, नाव int"])
 def test_rebuild_keeps_columns_with_unusual_names(it, columns):
     it.run(f"create table t (n int, {columns}); insert into t values (1, 2, 3)")
 
