@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,7 +13,7 @@ from aegis_replication._core.engines.shards.machine import FIRST_POSITION, Range
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.engine_steps import NO_COMMANDS, dump_intents
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
-from aegis_replication.errors import InvalidArgument, StorageError, Unavailable
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument, StorageError, Unavailable
 from aegis_replication.state_machine.sessions import head_without_sessions
 from tests.support.sqlite_clusters import Scripted, command
 from tests.support.sqlite_files import contents, read, write
@@ -225,6 +225,16 @@ async def test_export_gives_up_after_a_bounded_number_of_unsettled_backups(tmp_p
             await db.export_sqlite(tmp_path / "out.db")
 
     assert (attempt.call_count, [*tmp_path.iterdir()]) == (2, [])
+
+
+async def test_export_whose_backup_runs_out_of_time_raises_that_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(exporting.BackupCopy, "write", AsyncMock(side_effect=DeadlineExceeded("backup")))
+
+    async with aegis.open(state_machine=Votes) as db:
+        with pytest.raises(DeadlineExceeded):
+            await db.export_sqlite(tmp_path / "out.db")
+
+    assert not [*tmp_path.iterdir()]
 
 
 @pytest.mark.long

@@ -20,7 +20,14 @@ from aegis_replication._client.admin.sqlite_export.merging import merge
 from aegis_replication._client.admin.sqlite_export.unpacking import Unsettled, unpack_shards
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol.backup_head import Exported
-from aegis_replication.errors import DeadlineExceeded, IncompatibleVersion, Retryable, StorageError, Unavailable
+from aegis_replication.errors import (
+    AegisError,
+    DeadlineExceeded,
+    IncompatibleVersion,
+    Retryable,
+    StorageError,
+    Unavailable,
+)
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.output_file import resolve_output
@@ -38,10 +45,12 @@ async def export_sqlite(
             files = await _fetch_shards(dispatcher, Path(work), shard, on_step, timeout)
             shared = await _interruptibly(partial(merge, files), on_step)
             await in_thread(_publish, next(iter(files.values())), path, overwrite)
+    except AegisError:  # DeadlineExceeded is also an OSError
+        raise
     except (OSError, sqlite3.Error) as error:
         raise StorageError(
-            f"{path} wasn't written: {getattr(error, 'strerror', error)}. Its directory must be writable, and have "
-            "room for twice the data"
+            f"{path} wasn't written: {getattr(error, 'strerror', None) or error}. Its directory must be writable, and "
+            "have room for twice the data"
         ) from error
     return Exported(path, target.stat().st_size, tuple(files), tuple(shared))
 
