@@ -35,3 +35,4 @@ class Exported(msgspec.Struct, frozen=True, gc=False):
     size_bytes: int
     shards: tuple[GroupId, ...]  # whose rows it holds
     shared_tables: tuple[str, ...]  # that had the same rows in each of several shards. The file has those once
+    inherited_tables: tuple[str, ...] = ()  # local ones with equal rows in the halves of a split, which it has once
