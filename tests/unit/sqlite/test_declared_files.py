@@ -101,12 +101,16 @@ async def test_backup_without_shards_gets_them_only_on_request(tmp_path, shards,
         assert sorted(row for part in await db.query_all(Ranking()) for row in part) == before
 
 
-def merged(tmp_path, kind, definition, *rows):
-    """Merge shards whose table t is declared as `kind`, and has some rows in each. Return its rows."""
-    script = f"{OWN_TABLES}; insert into aegis_shard_by values ('t', '{kind}', '', '[]'); create table T {definition}"
-    files = {at: write(tmp_path / f"{at}.db", f"{script}; insert into t values {each}") for at, each in enumerate(rows)}
-    merge(files, lambda *_: None)
-    return read(files[0], "select * from t")
+def merged(tmp_path, kind, definition, *rows, families=None, name="t"):
+    """Merge shards whose table is declared as `kind`, and has some rows in each. Return its rows.
+
+    By default, all shards stem from one founder.
+    """
+    script = f"{OWN_TABLES}; insert into aegis_shard_by values ('{name}', '{kind}', '', '[]')"
+    script += f"; create table {name.upper()} {definition}; insert into {name} values"
+    files = {at: write(tmp_path / f"{at}.db", f"{script} {each}") for at, each in enumerate(rows)}
+    merge(files, [[*files]] if families is None else families, lambda *_: None)
+    return read(files[0], f"select * from {name}")
 
 
 def test_export_refuses_a_shared_table_that_differs(tmp_path):
@@ -121,9 +125,53 @@ def test_export_has_the_inherited_rows_of_a_local_table_once(tmp_path, definitio
 
 @pytest.mark.long
 def test_export_has_a_local_row_once_that_only_later_shards_have_inherited(tmp_path):
-    rows = merged(tmp_path, "local", "(v)", "('a'), ('b')", "('a'), ('c')", "('a'), ('c'), ('c')", "('a'), ('c')")
+    rows = merged(tmp_path, "local", "(v)", "('a'), ('b')", "('a'), ('c')", "('a'), ('c'), ('d')", "('a'), ('c')")
+
+    assert rows == [("a",), ("b",), ("c",), ("d",)]
+
+
+def test_export_keeps_equal_local_rows_of_shards_that_no_split_has_joined(tmp_path):
+    rows = merged(tmp_path, "local", "(v)", *["('a')"] * 6, families=[[0, 4], [1, 3]])
+
+    assert rows == [("a",)] * 4
+
+
+def test_export_keeps_equal_local_rows_that_the_halves_have_under_different_row_ids(tmp_path):
+    rows = merged(tmp_path, "local", "(v)", "('a'), ('b'), ('c')", "('a'), ('c')")
 
     assert rows == [("a",), ("b",), ("c",), ("c",)]
+
+
+@pytest.mark.parametrize("definition", ["(v primary key)", "(v integer primary key)", "(v primary key) without rowid"])
+def test_export_refuses_equal_local_rows_with_a_key_from_shards_that_no_split_has_joined(tmp_path, definition):
+    with pytest.raises(InvalidArgument, match="repeats a key of another shard"):
+        merged(tmp_path, "local", definition, "(1)", "(1)", families=[])
+
+
+@pytest.mark.parametrize(
+    ("definition", "rows"),
+    [
+        ("(v)", ["('vote'), ('vote')", "('vote'), ('vote')"]),
+        ("(v)", ["('vote')", "('vote')", "('a'), ('vote')"]),
+        ("(id integer primary key, v)", ["(1, 'vote')", "(1, 'vote'), (2, 'vote')"]),
+        ("(id integer primary key)", ["(1)", "(1), (2)"]),
+    ],
+    ids=["equal halves", "in a later shard", "numbered", "only numbers"],
+)
+def test_export_refuses_a_local_row_that_each_half_may_have_written(tmp_path, definition, rows):
+    with pytest.raises(InvalidArgument, match=r"the local table T repeats rows.*shards 0, 1.*--shard"):
+        merged(tmp_path, "local", definition, *rows)
+
+
+def test_export_has_the_revision_of_alembic_once_also_without_a_split(tmp_path):
+    rows = merged(tmp_path, "local", "(v primary key)", "('2')", "('2')", families=[], name="alembic_version")
+
+    assert rows == [("2",)]
+
+
+def test_export_refuses_shards_at_different_revisions_of_alembic(tmp_path):
+    with pytest.raises(InvalidArgument, match="ALEMBIC_VERSION differs"):
+        merged(tmp_path, "local", "(v primary key)", "('1')", "('2')", name="alembic_version")
 
 
 def test_export_refuses_a_local_table_whose_key_has_different_rows(tmp_path):

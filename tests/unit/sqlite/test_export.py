@@ -10,6 +10,7 @@ import aegis_replication as aegis
 from aegis_replication._client.admin.sqlite_export import exporting, unpacking
 from aegis_replication._client.admin.sqlite_export.merging import merge
 from aegis_replication._core.engines.shards.machine import FIRST_POSITION, Range
+from aegis_replication._core.engines.shards.own_replica import RECOVERY_GENERATIONS
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.engine_steps import NO_COMMANDS, dump_intents
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
@@ -27,7 +28,7 @@ OWN_TABLES = "create table aegis_metadata (key, value); create table aegis_schem
 def merged(tmp_path, schema, *scripts):
     """Merge shards that have run a script each. Return the file and the shared tables."""
     files = {at: write(tmp_path / f"{at}.db", f"{OWN_TABLES}; {schema}; {each}") for at, each in enumerate(scripts, 1)}
-    return files[1], merge(files, lambda *_: None)
+    return files[1], merge(files, [], lambda *_: None).shared
 
 
 def test_table_that_is_equal_in_all_shards_is_written_once_and_named(tmp_path):
@@ -205,6 +206,22 @@ def test_backup_of_a_shard_that_holds_the_rows_of_another_is_not_used(tmp_path, 
         unpack(tmp_path, state.dump())
 
 
+@pytest.mark.parametrize(
+    ("generations", "expected"),
+    [
+        ([2, 2], [[9, 8]]),
+        ([2, 2, 2, 2], [[9, 8], [7, 6]]),
+        ([3, 3, 2, 2, 4, 4, 3], [[9, 8, 7], [6, 5, 4, 3]]),
+        ([RECOVERY_GENERATIONS + each for each in (1, 2, 3, 3)], [[8, 7, 6]]),
+    ],
+    ids=["one split", "two founders", "uneven", "recovered"],
+)
+def test_generations_of_neighbours_tell_which_shards_stem_from_one_founder(generations, expected):
+    ranges = {9 - at: Range(bytes([at]), bytes([at + 1]), each) for at, each in enumerate(generations)}
+
+    assert unpacking.families_of(dict(sorted(ranges.items()))) == expected
+
+
 def test_backup_with_half_of_a_committed_transaction_is_not_used(tmp_path):
     primary, other, name = Intents(), Intents(), bytes(28)
     primary.replace([], {name: Record((2,), 0)})
@@ -254,6 +271,30 @@ async def test_export_right_after_splits_has_each_row_once(tmp_path):
     assert sorted(read(tmp_path / "all.db", "select * from votes")) == sorted(parts) == [(name, 1) for name in names]
 
 
+class Stamped(SplittableVotes):
+    schema = f"{SplittableVotes.schema}; create table stamps (text)"
+    local_tables = ("stamps",)
+
+    @aegis.command
+    def stamp(self) -> None:
+        self.db.execute("insert into stamps values ('seen')")
+
+
+@pytest.mark.long
+async def test_export_has_a_local_row_once_for_each_founding_shard_and_names_its_table(tmp_path):
+    async with aegis.open(state_machine=Stamped, shards=4, timeout=60) as db:
+        await db.call_all(Stamped.stamp.request())
+        await asyncio.gather(*(db.call(Vote(f"name {number}")) for number in range(60)))
+        before = await db.export_sqlite(tmp_path / "before.db")
+        for shard in 2, 3, 2:
+            await aegis.Cluster(db).split(shard)
+
+        after = await db.export_sqlite(tmp_path / "after.db")
+
+    assert [len(read(tmp_path / f"{name}.db", "select * from stamps")) for name in ("before", "after")] == [4, 4]
+    assert (before.inherited_tables, after.inherited_tables, len(after.shards)) == ((), ("stamps",), 7)
+
+
 async def test_export_holds_no_trace_of_the_results_in_sessions(tmp_path):
     async with aegis.open(state_machine=Scripted) as db:
         await db.call(command(lambda engine: "a secret token"))
@@ -279,7 +320,7 @@ async def test_export_replaces_a_file_only_if_asked_and_never_beside_a_wal(tmp_p
 async def test_cancelled_export_ends_its_thread_and_leaves_nothing(tmp_path, monkeypatch):
     loop, has_begun = asyncio.get_running_loop(), asyncio.Event()
 
-    def endless(files, on_step):
+    def endless(files, families, on_step):
         loop.call_soon_threadsafe(has_begun.set)
         while not threading.Event().wait(0.001):
             on_step("merging", 0, 1)

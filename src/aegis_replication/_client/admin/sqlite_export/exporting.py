@@ -17,7 +17,7 @@ from aegis_replication._client.admin.backup_copy import BackupCopy
 from aegis_replication._client.admin.file_work import finished, in_thread
 from aegis_replication._client.admin.sql import query_sql
 from aegis_replication._client.admin.sqlite_export.merging import merge
-from aegis_replication._client.admin.sqlite_export.unpacking import Unsettled, unpack_shards
+from aegis_replication._client.admin.sqlite_export.unpacking import Unpacked, Unsettled, unpack_shards
 from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol.backup_head import Exported
 from aegis_replication.errors import (
@@ -42,8 +42,8 @@ async def export_sqlite(
     target = _check_target(path, overwrite)
     try:
         with tempfile.TemporaryDirectory(".part", f"{target.name[:50]}.", target.parent) as work:
-            files = await _fetch_shards(dispatcher, Path(work), shard, on_step, timeout)
-            shared = await _interruptibly(partial(merge, files), on_step)
+            files, families = await _fetch_shards(dispatcher, Path(work), shard, on_step, timeout)
+            shared, inherited = await _interruptibly(partial(merge, files, families), on_step)
             await in_thread(_publish, next(iter(files.values())), path, overwrite)
     except AegisError:  # DeadlineExceeded is also an OSError
         raise
@@ -52,12 +52,12 @@ async def export_sqlite(
             f"{path} wasn't written: {getattr(error, 'strerror', None) or error}. Its directory must be writable, and "
             "have room for twice the data"
         ) from error
-    return Exported(path, target.stat().st_size, tuple(files), tuple(shared))
+    return Exported(path, target.stat().st_size, tuple(files), tuple(shared), tuple(inherited))
 
 
 async def _fetch_shards(
     dispatcher: Dispatcher, work: Path, shard: int | None, on_step: OnStep, timeout: float
-) -> dict[int, Path]:
+) -> Unpacked:
     """Return each shard's file as of a moment at which they all fit together. Raises Unavailable if none is found."""
     obstacle = ""
     for _ in range(_ATTEMPTS):

@@ -1,14 +1,18 @@
 """Makes one ordinary SQLite file of the files of all shards.
 
-A *shared* table is kept once. Of any other table, all rows are kept, and a repeated key refuses the export. The rows of
-a local table that both halves of a split have inherited count once. Without a stored declaration, a table is taken for
-shared if every shard has the same rows.
+A *shared* table is kept once. Of any other table, all rows are kept, and a repeated key refuses the export. Without a
+stored declaration, a table is taken for shared if every shard has the same rows.
+
+Both halves of a split keep a local table, and nothing records which rows it had then. So a row counts once if shards of
+one *family*, which stem from one founding shard, have it under the same row id. Each of them could also have written it
+since. If its values recur under another row id, the table does get equal rows, and so the export is refused.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -32,8 +36,8 @@ _DEFINITIONS: Final = (
 _TABLES: Final = """select name, t.type, wr, iif(t.type = 'virtual', sql, '')
     from pragma_table_list as t join sqlite_schema as s using (name)
     where schema = 'main' and s.type = 'table' and name not glob 'sqlite_*'"""
-_HAS_ROWID_COLUMN: Final = """select exists (select 1 from pragma_table_info(?1) where pk)
-    and not exists (select 1 from pragma_index_list(?1) where origin = 'pk')"""
+_ROWID_COLUMN: Final = """select name from pragma_table_info(?1)
+    where pk and not exists (select 1 from pragma_index_list(?1) where origin = 'pk')"""
 _OWN_STATISTICS: Final = """select 1 from sqlite_schema
     where name = ? and sql glob '*[''"](id INTEGER PRIMARY KEY, value BLOB)'"""
 _MERGE_SEQUENCES: Final = """
@@ -43,6 +47,7 @@ _MERGE_SEQUENCES: Final = """
         set seq = max(seq, ifnull((select seq from other.sqlite_sequence where name = own.name), 0))
 """
 _FTS5_OPTIONS: Final = "content", "columnsize"  # FTS5 takes an abbreviation for the first option that begins with it
+_REVISION_TABLE: Final = b"alembic_version"  # local, because each shard upgrades by itself
 _CACHE_KIB: Final = 16 * 1024  # each added row may change another page of an index
 _UNREADABLE: Final = sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT
 
@@ -53,11 +58,28 @@ class _Table(NamedTuple):
     name: str
     columns: list[str]  # that an insert takes, quoted
     rowid: str  # the name of a row id that is no column, and that may change; "" if there is none
+    id_column: str  # the one of `columns` that is the row id; "" if there is none
     is_local: bool = False
 
+    @property
+    def row(self) -> str:
+        """The result columns with which two shards' rows are compared."""
+        return ", ".join(f"{each} collate binary as {each}" for each in (self.rowid, *self.columns) if each)
 
-def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
-    """Turn the first file into the export, and delete the others. Return the shared tables that have rows.
+    def rows_of(self, family: int) -> str:
+        """Return the name of the temporary table with a family's rows so far. In the file, their row ids may change."""
+        return f"temp.{quoted(f'aegis_{family}_{self.name}')}"
+
+
+class Merged(NamedTuple):
+    """The tables with rows that several shards had, and that the file has once."""
+
+    shared: list[str]
+    inherited: list[str]
+
+
+def merge(files: Mapping[int, Path], families: Sequence[Sequence[int]], on_step: OnStep) -> Merged:
+    """Turn the first file into the export, and delete the others. Each of `families` has the shards of one founder.
 
     Raises InvalidArgument if the shards can't be merged.
     """
@@ -66,7 +88,8 @@ def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
     for file in files.values():
         _drop_own_tables(file)
     if not others:
-        return []
+        return Merged([], [])
+    family_of = {shard: number for number, shards in enumerate(families) for shard in shards}
     with closing(_connect(files[first])) as db:
         db.execute(f"pragma cache_size = -{_CACHE_KIB}")
         _require_same_tables(db, files)
@@ -84,23 +107,29 @@ def merge(files: Mapping[int, Path], on_step: OnStep) -> list[str]:
             elif count:
                 shared.append(table.name)
         on_step("comparing, tables", len(tables), len(tables))
-        total = len(others) * len(divided)
+        total, local = len(others) * len(divided), [each for each in divided if each.is_local]
+        for table, family in product(local, range(len(families))):
+            first_rows = f"select {table.row} from main.{quoted(table.name)} where {int(first in families[family])}"
+            with _refusing(f"table {table.name}"), reporting(db, partial(on_step, "merging, tables", 0, total)):
+                db.execute(f"create table {table.rows_of(family)} as {first_rows}")
         with _without_triggers(db):
             for place, shard in enumerate(others):
                 db.execute("attach ? as other", [str(files[shard])])
                 for done, table in enumerate(divided, place * len(divided)):
                     (report := partial(on_step, "merging, tables", done, total))()
                     with _refusing(f"table {table.name} of shard {shard}"), reporting(db, report):
-                        _add_rows(db, table)
+                        _add_rows(db, table, family_of.get(shard) if table.is_local else None)
                 if ("table", "sqlite_sequence") in db.execute(SCHEMA_ORDER).fetchall():
                     db.executescript(_MERGE_SEQUENCES)
                 db.execute("detach other")
                 files[shard].unlink()
+        with reporting(db, partial(on_step, "merging, tables", total, total)):
+            inherited = [each.name for each in local if _count_inherited(db, each, families)]
         for name in indexes:
             with _refusing(f"table {name}"), reporting(db, partial(on_step, "merging, tables", total, total)):
                 db.execute(f"insert into {quoted(name)} ({quoted(name)}) values ('rebuild')")
         on_step("merging, tables", total, total)
-    return shared
+    return Merged(shared, inherited)
 
 
 def _connect(file: Path) -> sqlite3.Connection:
@@ -116,7 +145,8 @@ def _declared_kinds(file: Path) -> dict[bytes, str]:
     with closing(sqlite3.connect(file)) as db:
         if ("table", DECLARATION_TABLE) not in db.execute(SCHEMA_ORDER).fetchall():
             return {}
-        return dict(db.execute(f"select cast(name as blob), kind from {DECLARATION_TABLE}"))
+        kinds = dict(db.execute(f"select cast(name as blob), kind from {DECLARATION_TABLE}"))
+    return kinds | {_REVISION_TABLE: "shared"} if kinds.get(_REVISION_TABLE) == "local" else kinds
 
 
 def _drop_own_tables(file: Path) -> None:
@@ -185,13 +215,16 @@ def _find_tables(db: sqlite3.Connection) -> tuple[list[_Table], list[str]]:
             found = db.execute("select name, hidden from pragma_table_xinfo(?)", [name]).fetchall()
         columns, taken = [quoted(each) for each, hidden in found if not hidden], {lower(each) for each, _ in found}
         rowid = next((each for each in ("_rowid_", "rowid", "oid") if each not in taken), "")
+        id_column = ""
         if module.startswith("fts"):  # its row ids often refer to another table, so they count as a key
-            columns, rowid = [rowid, *columns], ""
+            columns, id_column, rowid = [rowid, *columns], rowid, ""
             if "languageid" in options:  # a hidden column
                 columns.append(quoted(options["languageid"]))
-        elif module or lacks_rowid or db.execute(_HAS_ROWID_COLUMN, [name]).fetchone()[0]:
+        elif module or lacks_rowid:
             rowid = ""
-        tables.append(_Table(name, columns, rowid))
+        elif aliases := db.execute(_ROWID_COLUMN, [name]).fetchall():
+            id_column, rowid = quoted(aliases[0][0]), ""
+        tables.append(_Table(name, columns, rowid, id_column))
     return tables, indexes
 
 
@@ -259,21 +292,37 @@ def _without_triggers(db: sqlite3.Connection) -> Iterator[None]:
     sort_schema(db, order)
 
 
-def _add_rows(db: sqlite3.Connection, table: _Table) -> None:
-    """Add the rows of the attached shard. They keep their hidden row ids unless one of those is taken."""
+def _add_rows(db: sqlite3.Connection, table: _Table, family: int | None) -> None:
+    """Add the rows of the attached shard, except those that earlier shards of its `family` have.
+
+    They keep their hidden row ids unless one of those is taken.
+    """
     name, columns, rowid = quoted(table.name), table.columns, table.rowid
-    source, earlier = f"other.{name}", f"main.{name}"
-    if table.is_local:
-        row = ", ".join(f"{each} collate binary as {each}" for each in (rowid, *columns) if each)
-        if rowid:  # the file may have given the earlier shards' rows other ids, so their own are kept beside it
-            earlier = f"temp.{quoted(f'aegis_earlier_{table.name}')}"
-            db.execute(f"create table if not exists {earlier} as select {row} from main.{name}")
-        source = f"(select {row} from other.{name} except select {row} from {earlier})"
+    source, rows = f"other.{name}", f"select {table.row} from other.{name}"
+    if family is not None:
+        source = f"({rows} except select {table.row} from {table.rows_of(family)})"
     taken = f"select 1 from {source} a join main.{name} b on a.{rowid} = b.{rowid} limit 1"
     if rowid and not db.execute(taken).fetchall():
         columns = [rowid, *columns]
     listed, order = ", ".join(columns), f"order by {rowid}" if rowid else ""
     # ABORT overrides a table's ON CONFLICT REPLACE or IGNORE, which would lose a row.
     db.execute(f"insert or abort into main.{name} ({listed}) select {listed} from {source} {order}")
-    if table.is_local and rowid:
-        db.execute(f"insert into {earlier} select * from {source}")
+    if family is not None:
+        db.execute(f"insert into {table.rows_of(family)} {rows}")
+
+
+def _count_inherited(db: sqlite3.Connection, table: _Table, families: Sequence[Sequence[int]]) -> int:
+    """Return how many rows of a local table have counted once. Raises InvalidArgument if one's values recur."""
+    values = ", ".join(each for each in table.columns if each != table.id_column) or "null"
+    ids, total = f"count(distinct {table.rowid or table.id_column or 0})", 0
+    for family, shards in enumerate(families):
+        repeated = f"select {ids} as ids from {table.rows_of(family)} group by {values} having count(*) > {ids}"
+        [(count, ids_max)] = db.execute(f"select count(*), ifnull(max(ids), 0) from ({repeated})")
+        if ids_max > 1:
+            raise _refusal(
+                f"the local table {table.name} repeats rows, so those that are equal in shards "
+                f"{', '.join(map(str, sorted(shards)))} may stem from before their split, or from each of them",
+                remedy="Delete or tell apart its repeated rows, or export",
+            )
+        total += count
+    return total
