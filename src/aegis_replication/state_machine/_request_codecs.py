@@ -98,7 +98,7 @@ def result_encoder(kind: type, *, must_fit: bool = False) -> Callable[[Any], Any
 
 def plain_result_test(kind: type) -> Callable[[Any], bool]:
     """Return a quick test for those results of `kind` that are sure to arrive as they are, such as a declared int."""
-    info = msgspec.inspect.type_info(result_type(kind))
+    info = next(parts_of(result_type(kind)), None)
     members = info.types if isinstance(info, UnionType) else (info,)
     classes = {cls for cls in _PLAIN_CLASSES if AnyType() in members or msgspec.inspect.type_info(cls) in members}
 
