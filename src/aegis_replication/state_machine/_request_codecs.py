@@ -80,20 +80,21 @@ def result_encoder(kind: type, *, must_fit: bool = False) -> Callable[[Any], Any
     encode = _encoder_with(models, pack_result, declared) if models else encode_query
     decode, with_booleans = result_decoder(kind).decode, boolean_converter(declared)
 
-    def encoded_result(result: Any) -> msgspec.Raw:
-        """Return the encoded result, with its declared models."""
+    def checked_result(result: Any) -> Any:
+        """Return the result, or its encoding if that has models or converted booleans."""
         if check:
             check(result)
         if models:
             result = msgspec.convert(with_booleans(result) if with_booleans else result, declared, dec_hook=as_model)
-        if must_fit:
-            encoded, received = _fitted(encode, decode, with_booleans, result)
+        if not must_fit:
+            sent = encoded = _encode_unchanged(encode, result_reader(kind), result) if is_hooked else encode(result)
+        else:
+            sent, received = _fitted(decode, with_booleans, encoded := _encode_result(encode, result))
             if is_hooked:
-                _require_unchanged(encode, result, encoded, received)
-            return msgspec.Raw(encoded)
-        return msgspec.Raw(_encode_unchanged(encode, result_reader(kind), result) if is_hooked else encode(result))
+                _require_unchanged(encode, result, sent, received)
+        return msgspec.Raw(sent) if models or sent is not encoded else result
 
-    return encoded_result
+    return checked_result
 
 
 def plain_result_test(kind: type) -> Callable[[Any], bool]:
@@ -196,10 +197,8 @@ def _require_unchanged(encode: Callable[[Any], bytes], value: Any, encoded: byte
         require_unchanged(value, received, encode)
 
 
-def _fitted(
-    encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], with_booleans: _Converter, result: Any
-) -> tuple[bytes, Any]:
-    """Return a result's bytes, and what a caller reads from them. Raises TypeError or ValueError if it can't."""
+def _encode_result(encode: Callable[[Any], bytes], result: Any) -> bytes:
+    """Return a result's bytes. Raises TypeError or ValueError if it can't be sent."""
     try:
         encoded = encode(result)
     except TypeError as error:
@@ -208,6 +207,11 @@ def _fitted(
         raise ValueError("it contains itself, or nests too deeply: return a flatter value") from error
     if len(encoded) > RESULT_BYTES_MAX:
         raise ValueError(f"it has {len(encoded):,} bytes, and the limit is {RESULT_BYTES_MAX:,}: return less")
+    return encoded
+
+
+def _fitted(decode: Callable[[bytes], Any], with_booleans: _Converter, encoded: bytes) -> tuple[bytes, Any]:
+    """Do as `_read`, but raise ValueError for any result that a caller couldn't read."""
     try:
         return _read(decode, with_booleans, encoded)
     except Exception as error:  # of a hook, too

@@ -96,7 +96,7 @@ def test_node_sends_true_and_false_for_a_commands_1_and_0(declared, returned, ex
     """So a client that converts nothing can read it."""
     kind = request_for(declared)
 
-    sent = result_encoder(kind, must_fit=True)(returned)
+    sent = encode_query(result_encoder(kind, must_fit=True)(returned))
 
     assert repr(result_decoder(kind).decode(sent)) == repr(expected)
 
