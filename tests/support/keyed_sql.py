@@ -15,7 +15,7 @@ from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 
 class Write(Command[Any], frozen=True, tag=1):
     key: ShardKey[str]
-    sql: Any  # without a node, also a function of the engine
+    sql: Any  # or a list of statements, whose last gives the result; without a node, also a function of the engine
     values: Any = None  # by default the key as ?1
 
 
@@ -55,7 +55,8 @@ class Statements(SQLiteEngine):
         if callable(request.sql):
             return request.sql(self)
         values = [request.key] * ("?1" in request.sql) if request.values is None else request.values
-        return self.db.execute(request.sql, values).fetchall()
+        statements = request.sql if isinstance(request.sql, list) else [request.sql]
+        return [self.db.execute(each, values).fetchall() for each in statements][-1]
 
     def _run_each(self, request):
         if callable(request.sql):

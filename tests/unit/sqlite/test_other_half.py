@@ -16,6 +16,7 @@ from aegis_replication.sqlite._shards.declaration import declared
 from aegis_replication.sqlite._shards.halves import Halves
 from aegis_replication.sqlite._shards.schema import Schema
 from aegis_replication.sqlite._shards.sizing import estimate_sizes
+from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
 from aegis_replication.state_machine.base import Failure
 
 LOWER = ReplicaInfo(Path(), "n1", 2, (b"", b"\x80"))
@@ -342,6 +343,10 @@ def test_queries_answer_before_the_pruning_as_after_it(shard, replica):
 )
 def test_query_that_cannot_skip_the_other_half_waits_and_says_why(shard, sql):
     assert "can't skip the other half's rows" in shard(QUERIED).ask(sql).detail
+
+
+def test_query_that_is_not_understood_waits(shard):
+    assert isinstance(shard(TABLES["row ids"]).ask(f"select i {'= 1 ' * (DEPTH_MAX + 1)} from t"), Failure)
 
 
 def test_mistaken_query_fails_instead_of_waiting(shard):

@@ -1,6 +1,7 @@
 """With `shard_by`, a request with keys is refused if the rows of other keys could change its outcome."""
 
 import contextlib
+import cProfile
 import sqlite3
 import uuid
 
@@ -8,9 +9,10 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.sqlite._shards import rewriting, table_uses
+from aegis_replication.sqlite._shards import expression_parser
+from aegis_replication.sqlite._shards.confinement import Confinement
 from aegis_replication.sqlite._shards.declaration import Placement
-from aegis_replication.sqlite._shards.own_rows import OwnRows
+from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
 from tests.support import variants
 from tests.support.keyed_sql import Pair, Read, ReadAll, Shard, Write, WriteAll, declared
 from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
@@ -39,7 +41,7 @@ FILL = (
     "insert into tags select name, id, 'red' from notes where name = ?1 and n = 1",
 )
 
-PROVEN = """select * from users where name = ?1
+NAMED = """select * from users where name = ?1
 select * from users where ?1 == "name" and mail like '%x' and plan between 'a' and 'z'
 select * from main.users as u indexed by by_mail where (u.name is ?1) and mail > ''
 select main.users.mail from users where main.users.name in (?1, ?1)
@@ -72,19 +74,69 @@ select mail is not distinct from name, 'from users' from [users] where name = ?1
 select mail from users where name = ?1 union all select body from notes where name = ?1
 update users set mail = 'x' where name = ?1 and exists (select 1 from notes n where n.name = users.name) returning name
 update tags as t set tag = body from notes where notes.name = ?1 and t.note = notes.id returning tag
-delete from notes where name = ?1 and n = (select max(n) from notes where name = ?1) returning n""".splitlines()
-NAMED = """select total, mail from everything where name = ?1
+delete from notes where name = ?1 and n = (select max(n) from notes where name = ?1) returning n
+select total, mail from everything where name = ?1
 select name, n from (select name, lower(body), n from notes) where name = ?1
 select tag from tags where exists (select 1 from notes where id = tags.note and notes.name = ?1)
-select n from notes where name = ?1 and id not in (select note from tags)
-select body, tag from tags right join notes on note = id where notes.name = ?1""".splitlines()
+select n from notes where name = ?1 and id not in (select note from tags where note is not null)
+select body, tag from tags right join notes on note = id where notes.name = ?1
+select body from users right join notes using (name) where name = ?1
+select body from users left join notes on notes.name = users.name where notes.name = ?1
+select body, tag from notes full join tags on note = id where tags.name = ?1
+select case when n > 1 then 'a' else case when n > 0 then 'b' else 'c' end end from notes where name = ?1
+select body from notes where id = (select max(id) from notes where name = ?1)
+select name as who from users where who = ?1
+select count(*) from notes group by name having name = ?1
+select ?1 in (select name from users), ?1 not in (select name from notes)
+select count(*), ?1 from notes where 0 = 1
+select n from notes where name = ?1 or false
+select n from notes where name is not distinct from ?1 collate binary
+select n from (notes) as m where m.name = ?1
+select n from (select * from notes join users using (name)) where name = ?1
+select 1 from users u where name = ?1 and exists (select 1 from plans where (select 1 from tags where name = u.name))
+with m as (select n from notes where notes.name = u.name) select (select max(n) from m) from users u where name = ?1
+with users as (select 1) select count(*), ?1 from users
+with unused as (select * from users) select ?1
+with t(i) as (select id from notes where name = ?1 union select note from tags, t where note = i) select * from t
+with t(k, n) as (values (?1, 0) union select name, m.n from notes m join t on name = k) select n from t
+insert into users (name) values (?1) on conflict do update set mail = (select n from notes where name = excluded.name)
+insert into users (name) values (?1) on conflict do nothing returning (select n from notes where name = users.name)
+""".splitlines()
 BY_KEY = """select r from (select name, row_number() over (partition by name order by n) r from notes) where name = ?1
 select r from (select name, sum(n) over (w order by n) r from notes window w as (partition by n, id)) where name = ?1
 select c from (select notes.name, count(*) c from notes join tags on note = id group by id) where name = ?1
 select c from (select name as who, count(*) c from notes group by who) where who = ?1
 select c from (select name, count(*) c from (select * from notes) group by 1) where name = ?1
+select c from (select users.name, count(*) c from users join notes using (name) group by notes.name) where name = ?1
+select c from (select name, count(*) c from tags where note not null group by note) where name = ?1
+select c from (select name, (select sum(m.n * notes.n) from notes m where m.id = notes.id) c from notes) where name = ?1
 select c from (select name, max(n, 2), (select count(*) from plans) c from notes) where name = ?1""".splitlines()
-MIXING_KEYS = """select count(*) from users where ?1 not null
+MIXING_KEYS = """select n from notes where name = ?1 and id not in (select note from tags)
+select count(*), name not in (select name from users) from notes where name = ?1
+select n from notes where name = ?1 and id not in (select note from tags where note is ?1 || null)
+select count(*) from tags a join tags b on a.note is b.note where a.name = ?1
+select c from (select name, count(*) c from tags group by note) where name = ?1
+select c from (select u.name, count(*) c from users u left join notes using (name) group by notes.name) where name = ?1
+select c from (select name, count(*) over (partition by note) c from tags) where name = ?1
+select c from (select name, count(*) c from notes group by name collate nocase) where name = ?1
+select c from (select name, (select count(notes.n)) c from notes) where name = ?1
+select c from (select name, (select count(notes.n + (title and 0)) from plans) c from notes) where name = ?1
+select c from (select name, rank() over (order by count(*)) c from notes) where name = ?1
+select n from (select name, n from notes order by sum(n) over (partition by body)) where name = ?1
+select 1 from (select name from users union select mail from plans, (select 'x' collate nocase mail)) where name = ?1
+select 1 from (select n from notes where name = ?1 union all select name from users) where n = ?1
+select 1 from users where name in (select ?1 union all select n from notes where 0)
+select 1 from users where name = ?1 collate nocase
+select 1 from (select coalesce(mail, name) name, * from users) where name = ?1
+select 1 from (select distinct(mail), name as mail from users) where mail = ?1
+select 1 from totals where who = ?1 and exists (select 'bob' as who from notes where name = who)
+select (1, 2) in totals from users where name = ?1
+select 1 from users full join notes using (name) where name = ?1
+with t(k, j) as (values (?1, 'bob') union select j, name from users join t on name = k) select * from t
+with t(k) as (select name from users union select 'ann' from t) select * from t where k = ?1
+select 1 from totals where who in (with t(a, b) as (values (?1, ?1) union \
+    select name, who from t, notes where name = b) select a from t)
+select count(*) from users where ?1 not null
 select r from (select name, rank() over (order by name desc) as r from users) where name = ?1
 select r from (select name, count(*) filter (where 1) over () as r from users) where name = ?1
 select r from (select name, count(*) over w as r from users window w as (partition by plan)) where name = ?1
@@ -148,27 +200,8 @@ def requests(key, sql, values=None):
     return [kind(key, sql, values) for kind in ((Write, Read) if sql.startswith(("select", "with")) else (Write,))]
 
 
-@pytest.fixture
-def tried(monkeypatch):
-    """The statements that were tried before they ran."""
-    found, real = [], OwnRows._try
-    monkeypatch.setattr(
-        OwnRows, "_try", lambda guard, plan, sql, *rest: (found.append(sql), real(guard, plan, sql, *rest))
-    )
-    return found
-
-
-@pytest.mark.parametrize("sql", PROVEN, ids=range(len(PROVEN)))
-def test_statement_whose_text_confines_its_tables_runs_once(shard, tried, sql):
-    for key in "ann", "nobody":
-        for request in requests(key, sql):
-            assert shard.outcome(request) == shard.plainly(sql, [key])
-
-    assert not tried
-
-
 @pytest.mark.parametrize("sql", NAMED, ids=range(len(NAMED)))
-def test_statement_that_names_the_key_may_find_nothing(shard, sql):
+def test_statement_that_names_the_key_runs_and_may_find_nothing(shard, sql):
     for key in "ann", "nobody":
         for request in requests(key, sql):
             assert shard.outcome(request) == shard.plainly(sql, [key])
@@ -203,6 +236,9 @@ def test_statement_that_other_keys_rows_would_change_is_refused(shard, sql):
         ("select count(*) from notes where rowid = ? and body = 'none'", 1, 3, 99),
         ("select body from notes where id in (1, ?)", 2, 3, 99),
         ("select tag from tags where note = ?", 2, 3, 99),
+        ("select body from notes where name = 'ann' or id = ?", 2, 3, 99),
+        ("select body from (select * from notes) where id = ? or name = 'ann'", 2, 3, 99),
+        ("select c from (select note, count(*) c from tags group by note) where note = ?", 1, 3, 99),
         ("select exists (select 1 from notes where id = ?)", 1, 3, 99),
         ("select mail from users where name = ?", "ann", "bob", "none"),
         ("select mail from users where name in ('ann', ?)", "ann", "bob", "none"),
@@ -229,20 +265,107 @@ def test_foreign_row_and_unknown_one_get_the_same_refusal(shard, sql, own, forei
     ("condition", "values"),
     [("n = ? and name = ?", [1, "new"]), ("n = ?2 and name = ?1", ["new", 1]), ("name = :who", {"who": "new"})],
 )
-def test_each_kind_of_parameter_names_the_key(shard, tried, condition, values):
+def test_each_kind_of_parameter_names_the_key(shard, condition, values):
     for request in requests("new", f"select * from notes where {condition}", values):
         assert shard.outcome(request) == []
 
-    assert not tried
+
+def test_parameter_is_checked_under_the_name_by_which_sqlite_binds_it(shard):
+    sql = "select :who, mail from users where name = ?1"
+
+    assert shard.outcome(Read("ann", sql, {"who": "bob", "1": "ann"})) == "ForeignRead"
 
 
-def test_key_does_not_read_the_rows_of_another_that_a_collation_takes_for_it(tmp_path):
-    with Shard(tmp_path, declared("create table t (k text collate nocase)", {"t": "k"})) as shard:
-        assert shard.outcome(Read("ann", "select * from t where k = ?1")) == []
+def test_null_parameter_does_not_rule_out_nulls(shard):
+    sql = "select n from notes where name = ? and id not in (select note from tags where note is ?)"
 
-        shard(Write("ANN", "insert into t values (?1)"))
+    assert shard.outcome(Read("ann", sql, ["ann", None])) == "ForeignRead"
 
-        assert shard.outcome(Read("ann", "select * from t where k = ?1")) == "ForeignRead"
+
+@pytest.mark.parametrize("use", ["select body from notes", "update notes set n = 9"])
+def test_last_row_id_names_the_key_only_if_it_is_the_id_of_an_own_row(shard, use):
+    note, tag = (
+        "insert into notes (name, n, body) values ('bob', 3, 'new')",
+        "insert into tags values ('bob', null, '')",
+    )
+    use += " where id = last_insert_rowid()" + " returning body" * use.startswith("update")
+
+    assert shard.outcome(Write("bob", [note, use])) == [("new",)]
+    assert shard.outcome(Write("bob", [tag, tag, use])) == refusal_of(use)  # the id 5 is that of a note of cy
+
+
+def test_select_keeps_the_last_row_id_that_was_checked(shard):
+    def insert_while_reading(engine):
+        engine.db.execute("insert into notes (name, n) values ('ann', 3)")
+        rows = engine.db.execute(
+            "select 'ann' union all select 'ann' union all select name from notes where id = last_insert_rowid()"
+        )
+        engine.db.execute("insert into tags values ('ann', null, '')")  # its row id is that of a note of bob
+        return rows.fetchall()
+
+    assert shard.outcome(Write("ann", insert_while_reading)) == [("ann",)] * 3
+
+
+def test_insert_computes_its_rows_before_the_last_row_id_changes(shard):
+    arm = "select 'ann', null, name from notes where id = last_insert_rowid()"
+    statements = [
+        "insert into notes (name, n) values ('ann', 3)",
+        f"insert into tags {arm} union all {arm} returning tag",
+    ]
+
+    assert shard.outcome(Write("ann", statements)) == [("ann",)] * 2
+
+
+def test_upsert_trusts_only_those_references_of_its_excluded_row_that_the_stored_one_has(tmp_path):
+    schema = """create table p (id integer primary key autoincrement, k text, unique (k, id));
+        create table c (k text, n, ref int, unique (k, n), unique (k, ref),
+            foreign key (k, ref) references p (k, id))"""
+    upsert = """insert into c values (?1, 1, null) on conflict (k, {}) do update
+        set n = (select k from p where id = excluded.ref)"""
+    with Shard(tmp_path, declared(schema, {"p": "k", "c": "k"})) as shard:
+        assert [shard.outcome(Write("a", upsert.format(each))) for each in ("ref", "n")] == [[], "ForeignRead"]
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_joined"),
+    [
+        ("(k text)", "(k)", True),
+        ("(k int)", "(k numeric)", True),
+        ("(k text)", "(k any) strict", True),
+        ("(k int)", "(k text)", False),
+        ("(k int)", "(k)", False),
+        ("(k int)", "(k any) strict", False),
+    ],
+)
+def test_join_names_the_key_only_if_it_converts_no_text(tmp_path, one, other, is_joined):
+    with Shard(tmp_path, declared(f"create table a {one}; create table b {other}", {"a": "k", "b": "k"})) as shard:
+        for condition in "a.k = ?1", "b.k = ?1", "a.k = ?1 and b.k = ?1":
+            outcome = shard.outcome(Read("9", f"select * from a join b on a.k = b.k where {condition}"))
+
+            assert outcome == ([] if is_joined or "and" in condition else "ForeignRead")
+
+
+@pytest.mark.parametrize(("index", "outcome"), [("code", [("a",)]), ("code collate binary", "ForeignRead")])
+def test_id_with_a_collation_names_the_key_only_if_it_is_unique_by_that(tmp_path, index, outcome):
+    schema = f"create table t (k text, code text collate nocase); create unique index one on t ({index})"
+    with Shard(tmp_path, declared(schema, {"t": "k"}, unique_per_shard=["t(code)"])) as shard:
+        shard(Write("a", "insert into t values (?1, 'x')"))
+
+        assert shard.outcome(Read("a", "select k from t where code = 'X'")) == outcome
+
+
+def test_view_has_the_names_that_sqlite_gives_its_columns(tmp_path):
+    schema = "create table t (k text, v); create view w as select likely(v), k as v, k from t"
+    with Shard(tmp_path, declared(schema, {"t": "k"})) as shard:
+        assert [shard.outcome(Read("a", f"select * from w where {each} = ?1")) for each in "kv"] == [[], "ForeignRead"]
+
+
+def test_function_of_the_program_is_not_taken_for_that_of_sqlite(tmp_path):
+    def configure(engine, db):
+        db.create_function("max", 1, lambda _: "b", deterministic=True)
+
+    with Shard(tmp_path, declared("create table t (k text)", {"t": "k"}, configure=configure)) as shard:
+        assert shard.outcome(Read("a", "select * from t where k = (select max(?1))")) == "ForeignRead"
 
 
 def test_text_that_a_column_converts_to_another_key_does_not_name_the_key(tmp_path):
@@ -254,12 +377,11 @@ def test_text_that_a_column_converts_to_another_key_does_not_name_the_key(tmp_pa
         assert outcomes == [[]] * 5 + ["ForeignRead"] * 5
 
 
-def test_digits_of_a_uuid_name_its_key(tmp_path, tried):
+def test_digits_of_a_uuid_name_its_key(tmp_path):
     own, other = uuid.UUID(int=1), uuid.UUID(int=2)
     with Shard(tmp_path, declared("create table t (k char(32))", {"t": Placement("uuid", "k")})) as shard:
         assert shard.outcome(Read(str(own), "select * from t where k = ?", [own.hex])) == []
         assert shard.outcome(Read(str(own), "select * from t where k = ?", [other.hex])) == "ForeignRead"
-        assert not tried
 
 
 @pytest.mark.parametrize(("strategy", "outcome"), [("hash", [(2,)]), ("range", "ForeignRead")])
@@ -284,16 +406,15 @@ def test_each_row_of_executemany_is_checked(shard):
     assert shard.outcome(rename(1, 99)) == "MisplacedRow"
 
 
-def test_recording_holds_only_the_handlers_own_statements(tmp_path, tried):
+def test_recording_holds_only_the_handlers_own_statements(tmp_path):
     statements = [
         "insert into notes (name, n) values ('ann', 3)",
         "insert into notes (name, n) select 'ann', 4 where not exists (select 1 from everything where name = 'ann')",
-        "update notes set body = last_insert_rowid() where name = 'ann' and id not in (select note from tags)",
+        "update notes set body = last_insert_rowid() where name = 'ann' and n > 2",
     ]
     with filled(tmp_path, "ann", "bob") as shard:
         shard(Write("ann", lambda engine: [engine.db.execute(each).rowcount for each in statements]))
 
-        assert tried == statements[1:]
         assert [step[0] for step in msgspec.msgpack.decode(shard.recording)[-1][0]] == statements
         assert shard.plainly("select id, body from notes where n > 2") == [(5, "5")]
 
@@ -324,8 +445,13 @@ def test_command_with_a_key_inserts_into_a_local_table_and_replaces_its_own_row(
 @pytest.mark.parametrize("others", ["", "(select 1 from tags where name = ?1) + "])
 def test_table_that_only_the_authorizer_finds_is_refused(shard, monkeypatch, start, others):
     sql = f"{start} {others}(select count(*) from tags /* missed */) where ?1 = {'name' if '=' in start else '1'}"
-    missed = sql.index("tags /*")
-    monkeypatch.setattr(rewriting, "uses", lambda text: (use for use in table_uses.uses(text) if use.start != missed))
+    missed, read = ("", sql.index("tags /*")), Confinement.__init__
+
+    def overlook(confinement, *arguments):
+        read(confinement, *arguments)
+        del confinement.uses[missed], confinement.goals[missed]
+
+    monkeypatch.setattr(Confinement, "__init__", overlook)
 
     with pytest.raises(aegis.CommandFailed, match="uses tags in a way that can't be checked"):
         shard(Write("ann", sql))
@@ -343,6 +469,56 @@ def test_table_that_only_the_authorizer_finds_is_refused(shard, monkeypatch, sta
 def test_invalid_statement_keeps_its_own_error(shard, sql, values, message):
     with pytest.raises(sqlite3.Error, match=message):
         shard(Write("ann", sql, values))
+
+
+def test_statement_that_is_not_understood_is_refused_even_if_the_handler_catches_that(shard):
+    def read(engine):
+        with contextlib.suppress(Exception):
+            return engine.db.execute("select 'secret', ~1 from plans -- as if it were new").fetchall()
+
+    with pytest.MonkeyPatch.context() as patches:
+        patches.delitem(expression_parser._PREFIXES, "~")
+        with pytest.raises(aegis.CommandFailed) as caught:
+            shard(Read("ann", read))
+
+    assert caught.value.kind == "ForeignRead"
+    assert "can't be checked, because `~` at character 18 isn't understood: write it more" in caught.value.message
+    assert "secret" not in caught.value.message
+
+
+def chain_of_named_selects(length):
+    named = ", ".join(f"t{each + 1} as (select * from t{each})" for each in range(length - 1))
+    return f"with t0 as (select * from users), {named} select mail from t{length - 1} where name = ?1"
+
+
+def test_named_selects_count_towards_the_limit_of_nesting(shard):
+    assert shard.outcome(Read("ann", chain_of_named_selects(DEPTH_MAX))) == [("ann@x",)]
+    with pytest.raises(aegis.CommandFailed, match=r"ForeignRead: .* nested too deeply"):
+        shard(Read("ann", chain_of_named_selects(DEPTH_MAX + 1)))
+
+
+LONG = {
+    "or": lambda count: "select n from notes where " + " or ".join(["(name = ?1 and n = 1)"] * count),
+    "and": lambda count: "select n from notes where " + " and ".join(["name = ?1"] * count),
+    "sum": lambda count: f"select {' + '.join(['n * 2'] * count)} from notes where name = ?1",
+    "in": lambda count: f"select n from notes where name in ({', '.join(['?1'] * count)})",
+    "values": lambda count: f"select n from notes where (name, n) in (values {', '.join(['(?1, 1)'] * count)})",
+    "insert": lambda count: f"insert into tags values {', '.join(['(?1, null, 1)'] * count)}",
+    "union": lambda count: (
+        f"select 1 from ({' union '.join(['select name from notes'] * count)}) "
+        f"where name in ({', '.join(['?1'] * count)})"
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", LONG)
+def test_long_statement_is_checked_in_linear_time(shard, kind):
+    def calls_for(count):
+        with cProfile.Profile() as profile:
+            assert isinstance(shard.outcome(Write("ann", LONG[kind](count))), list)
+        return sum(each.callcount for each in profile.getstats())
+
+    assert calls_for(480) < 4.4 * calls_for(120)
 
 
 def test_query_follows_a_change_of_the_tables(tmp_path):

@@ -36,7 +36,6 @@ def test_scanner_and_authorizer_agree_about_the_tables_of_random_statements(tmp_
             plan, valid = ReadPlan(db, schema, sql), valid + 1
 
             assert not plan.refusal, sql
-            assert plan.guarded, sql
             db.accesses_of(plan._rewriter.without_reads())  # otherwise only the names would have been compared
     assert valid > 40
 

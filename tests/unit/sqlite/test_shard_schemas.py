@@ -1,6 +1,7 @@
 """With `shard_by`, no constraint would mean something else after a split, and the declaration follows migrations."""
 
 import asyncio
+import cProfile
 import sqlite3
 from contextlib import closing, suppress
 
@@ -8,8 +9,9 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.config.per_replica import ReplicaInfo
-from aegis_replication.sqlite._shards import declaration
+from aegis_replication.sqlite._shards import declaration, faults
 from aegis_replication.sqlite._shards.faults import find_faults
+from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
 from tests.support import keyed_sql
 from tests.support.keyed_sql import Shard, WriteAll
 from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query, running  # noqa: F401
@@ -26,7 +28,12 @@ FAULTY = {
     "unique only within": "create table users (name text primary key, mail text unique)",
     "users(an expression)": f"{USERS} create unique index folded on users (lower(name))",
     "add AUTOINCREMENT": "create table users (id integer primary key, name text)",
-    "with NOCASE": "create table users (name text primary key collate nocase)",
+    "users(name) compares name with NOCASE": "create table users (name text, primary key (name collate nocase))",
+    "users.name compares with RTRIM": "create table users (n check (n collate nocase), [name] collate 'rtrim')",
+    "which differs between shards": f"""{USERS} create table feed (n); create view recent as select * from feed;
+        create trigger t after insert on users begin select * from recent; end""",
+    "give both columns the same type": """create table users (name integer primary key); create table likes (fan text);
+        create trigger t after delete on users begin delete from likes where fan = old.name; end""",
     "omit ON CONFLICT REPLACE": "create table users (name, mail unique on conflict replace)",
     "can be in another shard": f"{USERS} create table likes (fan text, idol text references users)",
     "has no shard column": f"{USERS} create table plans (owner references users)",
@@ -90,6 +97,8 @@ POSTS = f"""{LIKES} create view ranks as select fan, rank() over (order by idol)
         "orders begin delete from users where name in (select old.name from plans as old)",
         "orders begin delete from users where name in (select old.name from (select 'x' as name) as old)",
         "feed begin delete from users where name = new.name",
+        "orders begin update orders set begin = 1 where up is new.up",
+        "likes begin delete from users where name = new.fan and case when 1 then case when 1 then 1 end end or 1",
         "likes when (select count(*) from users) > 9 begin select 1",
     ],
 )
@@ -109,6 +118,11 @@ def test_trigger_that_could_reach_other_keys_is_a_fault(tmp_path, trigger):
         "likes begin select * from one",
         "likes begin select 1 from likes as old where old.fan = new.fan",
         "feed begin insert into users values (new.name)",
+        "likes begin select raise(abort, 'no') where not exists (select 1 from users where name = new.fan)",
+        "likes begin update orders set begin = n from counts where fan = name and name = new.fan",
+        "likes begin select * from (with feed as (select 1) select * from feed)",
+        "likes begin select 1 from users, missing where users.name = new.fan",
+        "orders begin update orders set begin = 1 where up is new.id",
         "undeclared begin delete from users where name = new.name",
         "orders begin update orders set begin = 1 where id in (new.id, new.up)",
         'orders when new.begin begin select case when 1 then 2 end; delete from likes where fan = NEW."name"',
@@ -116,6 +130,68 @@ def test_trigger_that_could_reach_other_keys_is_a_fault(tmp_path, trigger):
 )
 def test_trigger_may_name_the_key_of_its_row_as_a_handler_does(tmp_path, trigger):
     assert faults_in(f"{POSTS} create trigger t after insert on {trigger}; end", tmp_path) == []
+
+
+@pytest.mark.parametrize(("own", "other", "count"), [("int", "text", 0), ("text", "", 0), ("text", "int", 1)])
+def test_trigger_reaches_another_type_of_key_only_if_that_converts_no_text(tmp_path, own, other, count):
+    schema = f"""create table users (name {own}); create table likes (fan {other});
+        create trigger t after delete on users begin delete from likes where fan = old.name; end"""
+
+    assert len(faults_in(schema, tmp_path)) == count
+
+
+def test_trigger_finds_the_parent_of_its_row_by_a_reference_of_another_type(tmp_path):
+    schema = """create table users (name text, code text unique, unique (name, code));
+        create table likes (fan text primary key, code int, foreign key (fan, code) references users (name, code));
+        create trigger t after insert on likes begin select 1 from users where code = new.code; end"""
+
+    assert [each for each in faults_in(schema, tmp_path) if "trigger" in each.text] == []
+
+
+def test_trigger_that_is_not_understood_is_a_fault(tmp_path):
+    trigger = f"create trigger t after insert on users begin select 1 {'= 1 ' * (DEPTH_MAX + 1)}; end"
+    [fault] = faults_in(f"{USERS} {trigger}", tmp_path)
+
+    assert "the trigger t can't be checked, because it is nested too deeply" in fault.text
+
+
+def test_schema_is_checked_in_linear_time(tmp_path):
+    def work_for(count):
+        one = """create table t{0} (k text primary key); create view v{0} as select * from t{0};
+            create trigger d{0} after delete on t{0} begin select * from v{0} where k = old.k; end;"""
+        wanted, steps = declaration.declared("", {f"t{each}": "k" for each in range(count)}, (), ()), []
+        with closing(sqlite3.connect(":memory:")) as db:
+            db.executescript("".join(map(one.format, range(count))))
+            db.set_progress_handler(lambda: steps.append(1), 10)
+            with cProfile.Profile() as profile:
+                assert find_faults(db, wanted, ReplicaInfo(tmp_path, "n1")) == []
+        return len(steps), sum(each.callcount for each in profile.getstats())
+
+    assert all(large < 4.4 * small for large, small in zip(work_for(40), work_for(10)))
+
+
+@in_virtual_time
+async def test_stored_rows_with_a_collated_key_stay_readable_until_a_command_without_keys_repairs_them(monkeypatch):
+    engine = declaring("create table t (k text collate nocase)", {"t": "k"}, keyed_sql.Statements)
+    count = "select count(*) from t where k = ?1"
+    async with running(engine, shards=2) as (cluster, db):
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(faults, "collation_fault", lambda table: "")
+            await cluster.stop("n1")
+            await cluster.start("n1")
+            for key in "ada", "Ada", "ADA":
+                await db.call(keyed_sql.Write(key, "insert into t values (?1)"))
+            await cluster.stop("n1")
+        await cluster.start("n1")
+
+        for call in db.call(keyed_sql.Write("ada", count)), db.query(keyed_sql.Read("ada", count)):
+            assert "rebuild the table without that collation" in await refusal("BadShardSchema", call)
+        assert sum(map(len, await db.query_all(keyed_sql.ReadAll("select * from t")))) == 3
+
+        rebuild = "create table u (k text); insert into u select * from t; drop table t; alter table u rename to t"
+        await db.call_all(WriteAll(rebuild))
+
+        assert await db.call(keyed_sql.Write("ada", count)) == [[1]]
 
 
 def test_trigger_on_a_view_cannot_search_a_sharded_table(tmp_path):

@@ -9,6 +9,7 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.sqlite._shards import shared_tables
+from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
 from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query, running  # noqa: F401
 from tests.support.sqlite_rules import NAMES, declared, declaring, fill, keyed, refusal, rows, script
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -212,3 +213,12 @@ async def test_declared_database_without_shards_follows_the_same_rules():
         await db.call_all(command(ADD))
 
         assert await db.query_all(query("select count(*) from rates")) == [[[2]]]
+
+
+@in_virtual_time
+async def test_statement_that_is_not_understood_may_write_only_sharded_tables():
+    deep = f"1 {'= 1 ' * (DEPTH_MAX + 1)}"
+    async with declared(*SHOP) as db:
+        await db.call_all(command(f"delete from users where {deep}"))
+
+        await refusal("VaryingRow", db.call_all(command(f"update rates set value = (select {deep} from users)")))
