@@ -360,6 +360,13 @@ def test_view_has_the_names_that_sqlite_gives_its_columns(tmp_path):
         assert [shard.outcome(Read("a", f"select * from w where {each} = ?1")) for each in "kv"] == [[], "ForeignRead"]
 
 
+def test_aggregate_of_a_subquery_in_a_view_leaves_the_rows_of_the_view_apart(tmp_path):
+    schema = """create table t (k text, v);
+        create view w as select k, (select sum(true) + sum(n) from (select "text" n from t u where u.k = t.k)) from t"""
+    with Shard(tmp_path, declared(schema, {"t": "k"})) as shard:
+        assert shard.outcome(Read("a", "select * from w where k = ?1")) == []
+
+
 def test_function_of_the_program_is_not_taken_for_that_of_sqlite(tmp_path):
     def configure(engine, db):
         db.create_function("max", 1, lambda _: "b", deterministic=True)

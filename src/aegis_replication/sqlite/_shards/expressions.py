@@ -10,6 +10,7 @@ from aegis_replication.sqlite._shards.proofs import LastRowId
 from aegis_replication.sqlite._shards.schema import Schema, affinity_of
 from aegis_replication.sqlite._shards.scopes import Level, Scope
 from aegis_replication.sqlite._shards.syntax import (
+    BOOLEANS,
     And,
     Call,
     Cast,
@@ -99,10 +100,10 @@ class Expressions:
     def _column(self, name: Name, scope: Scope) -> Column:
         """Return the column that a name means. Without one, it is TRUE, FALSE, or a text in double quotes."""
         found = scope.find(name)
-        if found is None and name in (Name("true"), Name("false")):
+        if found is None and name in BOOLEANS:
             return Column()
         column, level = found or (UNKNOWN, None)
-        if column.traits >= UNKNOWN.traits:
+        if not column.name:  # it is unknown
             self._named.append(scope.frames[-1].level)
         elif level:
             self._named.append(level)

@@ -9,6 +9,7 @@ from aegis_replication.sqlite._shards.expressions import Expressions, Selected
 from aegis_replication.sqlite._shards.proofs import Claim
 from aegis_replication.sqlite._shards.scopes import Frame, Level, Scope, hiding_names
 from aegis_replication.sqlite._shards.syntax import (
+    BOOLEANS,
     Collate,
     Expression,
     Literal,
@@ -121,7 +122,7 @@ def _name_of(result: Result) -> str:
 def _without_booleans(columns: Sequence[Column]) -> list[Column]:
     """Return the columns of a select with a number in place of the names TRUE and FALSE, as SQLite does."""
     return [
-        column._replace(name=f"column{number}") if column.name in ("true", "false") else column
+        column._replace(name=f"column{number}") if Name(column.name) in BOOLEANS else column
         for number, column in enumerate(columns, 1)
     ]
 

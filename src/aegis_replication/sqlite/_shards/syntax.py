@@ -150,6 +150,9 @@ Expression: TypeAlias = (
 NULL: Final = Literal(None)
 """The keyword NULL, which only its identity tells from other literals."""
 
+BOOLEANS: Final = Name("true"), Name("false")
+"""The names that are constants unless a column has them."""
+
 
 # --- the FROM clause ---
 
