@@ -554,8 +554,7 @@ class RandomTables:
     def _upsert(self, depth):
         """Return an upsert of the key's user, whose subqueries are joined to that row."""
         kind = self._kinds["users"]
-        self._names_key &= kind == "text" or self._key not in _NO_INTEGERS
-        key = ":key" if self._names_key else "'none' || :key"  # a conflict would hide another key from the check
+        key = ":other" if self._slips() else self._key_for(_Item("", kind))
         value = self._subquery(depth, [_Item(self._rng.choice(["excluded", "u"]), kind)])
         returned = self._subquery(0, [_Item("users", kind)])
         conflict = f"on conflict (k) do update set n = ({value}) is 1"
