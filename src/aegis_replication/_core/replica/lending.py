@@ -75,10 +75,14 @@ class Lending:
         raft, commands, healing = self._raft, self._commands, self._healing
         can_return = healing is not None and healing.can_return
         voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
-        lacking = [node for node, each in declined.items() if each.lacks_entry and not each.has_no_intact_state]
-        can_relay = (can_return or commands.divergence) and raft.configurations.oldest_index <= commands.applied
+        lagging = {node for node, each in declined.items() if each.lacks_entry}
+        hopeless = {node for node, each in declined.items() if each.has_no_intact_state}
+        hopeless |= lagging & self._replacement.beyond_log
+        lacking = sorted(lagging - hopeless)
+        can_relay = can_return or (commands.divergence and raft.configurations.oldest_index <= commands.applied)
         is_unanimous = [*declined] == others and all(each.has_never_applied for each in declined.values())
-        if healing and can_return and all(node in declined and declined[node].has_no_intact_state for node in voters):
+        if healing and can_return and voters <= hopeless:
+            self._replacement.beyond_log.clear()
             healing.return_to_files()
         elif lacking and can_relay and raft.leader is None:
             self._replacement.relay(wanted.index, lacking)

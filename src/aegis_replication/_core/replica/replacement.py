@@ -46,6 +46,8 @@ class Replacement:
         self._withdrawn: LogIndex = 0
         # The entry that this replica has failed at, and the members to which it passes that on.
         self.relayed: tuple[LogIndex, list[NodeId]] | None = None
+        # Those among them that would need a snapshot for it, which flawed files can't give.
+        self.beyond_log: set[NodeId] = set()
         flow.on_installed = self._on_installed
         self._adopt(internal.verdict(raft))
 
@@ -132,7 +134,7 @@ class Replacement:
 
     def _on_installed(self) -> None:
         """Record that another member's snapshot has replaced the state."""
-        self._commands.divergence = None
+        self._commands.divergence, self.beyond_log = None, set()
         if self.verdict is not None and self.verdict.is_outvoted:
             self._adopt(Verdict(self.verdict.index, self.verdict.part, is_kept=True, is_replaced=True))
         else:
@@ -173,11 +175,13 @@ class Replacement:
         self._flow.reopen(_RELAYED.format(", ".join(members), index))
 
     def _is_relayed(self, index: LogIndex, members: list[NodeId]) -> bool:
-        """Return whether another node leads, or no connected one of `members` is still waiting for entry `index`."""
-        raft = self._raft
+        """Return whether another node leads, or no connected one of `members` can still get entry `index`."""
+        raft, followers = self._raft, internal.followers(self._raft)
         if raft.leader not in (None, raft.node):
             return True
-        waiting = [node for node in members if node in raft.peer_infos and node in raft.configurations.members]
+        if self._threaded is not None and self._threaded.health.flaw:
+            self.beyond_log |= {node for node in members if node in followers and followers[node].needs_snapshot}
+        waiting = ({*members} & raft.peer_infos.keys() & raft.configurations.members) - self.beyond_log
         return all(raft.is_leader and internal.match_index(raft, node) >= index for node in waiting)
 
     def withdraw(self, index: LogIndex) -> None:

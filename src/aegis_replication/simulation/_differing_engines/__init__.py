@@ -1,1 +1,1 @@
-"""The scenarios "engine-altered-state" and "engine-upgrades", in which the engines of a group come to differ."""
+"""The scenarios "engine-altered-state", "engine-upgrades" and "engine-flaws", in which a group's engines differ."""

@@ -30,6 +30,10 @@ class DifferingSubject(KeyValueSubject):
         model.builds = self.builds
         return model
 
+    def make_engine(self, host: Host) -> DifferingEngine:
+        """Return the engine of a new process."""
+        return DifferingEngine(host, self.builds)
+
 
 class _Checker(InvariantChecker):
     """Also records the build of each leader, and counts the states that are lent."""
@@ -37,7 +41,7 @@ class _Checker(InvariantChecker):
     subject: DifferingSubject
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
-        checker, engine = self.machines[group], DifferingEngine(self.hosts[node], self.subject.builds)
+        checker, engine = self.machines[group], self.subject.make_engine(self.hosts[node])
         own = cast(DurableCommandMachine, OwnMachine(engine))
         machine = self.subject.kind.wrap(own, checker.model.sessions_max, checker.model.idle_ms)
         engine.attach_to(machine, is_recorded=self.subject.is_recorded)

@@ -98,8 +98,9 @@ class AgreementChecker:
 
     def on_role_change(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
         """Check that a term has one leader, with all committed entries (Election Safety, Leader Completeness)."""
-        # A candidate or leader that needs repair couldn't replicate its corrupt data (FAST'18).
-        if change.role in ("candidate", "leader") and replica.raft.repair.is_needed:
+        # A candidate or leader that needs repair couldn't replicate its corrupt data (FAST'18). One that has
+        # found damage later in this turn is a follower again.
+        if change.role in ("candidate", "leader") and replica.raft.repair.is_needed and replica.raft.role != "follower":
             raise self._broken("a damaged disk doesn't lead", f"{node} is {change.role} of term {change.term}")
         if change.role != "leader":
             return

@@ -23,7 +23,7 @@ class TransferChecker:
     def on_chunk_read(self, event: ChunkRead) -> None:
         """Check that only damage makes a state unreadable, and note a transfer that has to begin anew."""
         host = self._host
-        if event.is_damaged and not host.disk.is_damaged:
+        if event.is_damaged and not (host.disk.is_damaged or host.disk.faults["files_flawed"]):
             raise InvariantBroken("an intact state can be sent", f"{host.node} can't read {event.meta.id}")
         if not event.data:
             self._failed.add((event.group, event.target))

@@ -1,4 +1,4 @@
-"""Mutants of the steps by which a replica whose state differs, or whose replay fails, gets another state."""
+"""Mutants of the steps by which a replica whose state differs, or whose files or replay fail, gets a state."""
 
 from typing import Any
 
@@ -7,6 +7,7 @@ from aegis_replication._core.consensus import internal
 from aegis_replication._core.replica.comparison import Comparison, StateComparison
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import StateKept
+from aegis_replication._core.replica.healing import Healing
 from aegis_replication._core.replica.lending import Lending
 from aegis_replication._core.replica.replacement import Replacement
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
@@ -75,3 +76,34 @@ def withdrawn_without_unanimity(ask: Any, lending: Lending, now_ms: float, effec
     for answer in [each for each in lending._declined.values() if each.has_never_applied]:
         lending._declined = dict.fromkeys(lending._raft.configurations.members, answer)
     ask(lending, now_ms, effects)
+
+
+bugs.add(
+    "flawed_files_kept",
+    "a replica continues with files that have a flaw, although a member has intact ones",
+    instead(Healing, "give_up_flawed_files", lambda healing: False),
+    scenario="engine-flaws",
+)
+
+
+@bugs.around(Lending, "ask", scenario="engine-flaws")
+def flaw_tolerated_without_unanimity(ask: Any, lending: Lending, now_ms: float, effects: Effects) -> None:
+    """A replica returns to its flawed files as soon as one other member has no intact state."""
+    for answer in [each for each in lending._declined.values() if each.has_no_intact_state]:
+        lending._declined = dict.fromkeys(lending._raft.configurations.members, answer)
+    ask(lending, now_ms, effects)
+
+
+bugs.add(
+    "flaw_never_tolerated",
+    "replicas whose files all have flaws wait for each other",
+    instead(Healing, "return_to_files", lambda healing: None),
+    scenario="engine-flaws",
+)
+
+bugs.add(
+    "full_disk_halts_for_good",
+    "an engine that has found its disk full stays halted",
+    instead(Healing, "resume_after_lack_of_room", lambda healing, now_ms: None),
+    scenario="engine-flaws",
+)
