@@ -345,6 +345,21 @@ def test_join_names_the_key_only_if_it_converts_no_text(tmp_path, one, other, is
             assert outcome == ([] if is_joined or "and" in condition else "ForeignRead")
 
 
+@pytest.mark.parametrize("other", ["", "text"])
+def test_in_joins_a_numeric_key_to_one_of_another_type(tmp_path, other):
+    schema = f"create table a (k int); create table b (k {other})"
+    with Shard(tmp_path, declared(schema, {"a": "k", "b": "k"})) as shard:
+        shard(Write("009", "insert into b values (?1)"))
+        shard(Write("9", ["insert into a values (9)", "insert into b values (9)"]))
+
+        def count(condition):
+            return shard.outcome(Read("9", f"select count(*) from a join b on {condition} where a.k = ?1"))
+
+        assert count("b.k in (a.k)") == [(1,)]
+        for converting in "a.k in (b.k)", "b.k in (select a.k)", "b.k in ((select a.k))", "(b.k, 1) in ((a.k, 1))":
+            assert count(converting) == "ForeignRead", converting
+
+
 @pytest.mark.parametrize(("index", "outcome"), [("code", [("a",)]), ("code collate binary", "ForeignRead")])
 def test_id_with_a_collation_names_the_key_only_if_it_is_unique_by_that(tmp_path, index, outcome):
     schema = f"create table t (k text, code text collate nocase); create unique index one on t ({index})"

@@ -32,7 +32,7 @@ FAULTY = {
     "users.name compares with RTRIM": "create table users (n check (n collate nocase), [name] collate 'rtrim')",
     "which differs between shards": f"""{USERS} create table feed (n); create view recent as select * from feed;
         create trigger t after insert on users begin select * from recent; end""",
-    "give both columns the same type": """create table users (name integer primary key); create table likes (fan text);
+    "write `fan in (old.name)`": """create table users (name integer primary key); create table likes (fan text);
         create trigger t after delete on users begin delete from likes where fan = old.name; end""",
     "omit ON CONFLICT REPLACE": "create table users (name, mail unique on conflict replace)",
     "can be in another shard": f"{USERS} create table likes (fan text, idol text references users)",
@@ -138,6 +138,19 @@ def test_trigger_reaches_another_type_of_key_only_if_that_converts_no_text(tmp_p
         create trigger t after delete on users begin delete from likes where fan = old.name; end"""
 
     assert len(faults_in(schema, tmp_path)) == count
+
+
+@pytest.mark.parametrize("other", ["", "text"])
+def test_trigger_compares_its_row_id_with_a_key_of_another_type_by_in(tmp_path, other):
+    schema = f"""create table users (name integer primary key); create table likes (fan {other});
+        create trigger t after delete on users begin delete from likes where fan in (old.name); end"""
+    with Shard(tmp_path, keyed_sql.declared(schema, {"users": "name", "likes": "fan"})) as shard:
+        shard(keyed_sql.Write("007", "insert into likes values (?1)"))
+        shard(keyed_sql.Write("7", ["insert into users values (7)", "insert into likes values (7)"]))
+
+        shard(keyed_sql.Write("7", "delete from users where name = 7"))
+
+        assert shard.plainly("select fan from likes") == [("007",)]
 
 
 def test_trigger_finds_the_parent_of_its_row_by_a_reference_of_another_type(tmp_path):

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from aegis_replication._base.sql_tokens import lower
-from aegis_replication.sqlite._shards.links import Domain, Traits, links_of, traits_of
+from aegis_replication.sqlite._shards.links import AFFINITIES, Domain, Traits, links_of, traits_of
 from aegis_replication.sqlite._shards.proofs import Argument, Claim, Premise, Reason, Value
 from aegis_replication.sqlite._shards.schema import Schema, Table
 
@@ -100,6 +100,17 @@ def constant(value: Value) -> Column:
 def always_own(_: Domain) -> Reason:
     """Return the content of a column that has no value."""
     return ()
+
+
+def without_affinity(column: Column) -> Column:
+    """Return a column that a comparison converts like a parameter, as it does those of `new` and `old`."""
+
+    def content(domain: Domain) -> Reason | None:
+        """Return the premises under which it stays own. Only a key that turns from text into a number doesn't."""
+        is_kept = domain.table or "text" in domain.tolerated or column.traits.isdisjoint(("text", "blob"))
+        return column.content(domain) if is_kept else None
+
+    return column.only_with(())._replace(traits=column.traits - AFFINITIES, content=content)
 
 
 def columns_of(schema: Schema, table: Table, goal: Claim) -> dict[str, Column]:

@@ -3,7 +3,15 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, assert_never
 
-from aegis_replication.sqlite._shards.columns import UNKNOWN, Column, Relation, all_of, combined, constant
+from aegis_replication.sqlite._shards.columns import (
+    UNKNOWN,
+    Column,
+    Relation,
+    all_of,
+    combined,
+    constant,
+    without_affinity,
+)
 from aegis_replication.sqlite._shards.conditions import Condition, either
 from aegis_replication.sqlite._shards.links import AFFINITIES, Traits
 from aegis_replication.sqlite._shards.proofs import LastRowId
@@ -141,6 +149,12 @@ class Expressions:
             return Relation([*map(_as_value, columns)], is_open)
         return Relation([self.value(each, scope) for each in _items(expression)])
 
+    def _member(self, item: Expression, scope: Scope) -> Relation:
+        """Return the columns for an item in the list of an IN. There, a column loses its affinity, unless in a row."""
+        if isinstance(item, Name):
+            return Relation([without_affinity(self.value(item, scope))])
+        return self._row(item, scope)
+
     # --- conditions ---
 
     def condition(self, expression: Expression | None, scope: Scope) -> Condition:
@@ -186,7 +200,7 @@ class Expressions:
             for place, column in enumerate(left):
                 _confine_members(rows[0].at(place), column, is_null_false=found is not None)
         else:
-            rows = [self._row(each, scope) for each in test.right]
+            rows = [self._member(each, scope) for each in test.right]
             self._named += [None] * _is_folded(test)
         members = [combined([row.at(place) for row in rows]) for place in range(len(left))] if rows else []
         if found is not None:

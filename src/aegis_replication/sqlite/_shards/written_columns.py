@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from aegis_replication._base.sql_tokens import lower
-from aegis_replication.sqlite._shards.columns import OPEN, Column, always_own, columns_of
-from aegis_replication.sqlite._shards.links import AFFINITIES, Domain
-from aegis_replication.sqlite._shards.proofs import Claim, Reason
+from aegis_replication.sqlite._shards.columns import OPEN, Column, always_own, columns_of, without_affinity
+from aegis_replication.sqlite._shards.proofs import Claim
 from aegis_replication.sqlite._shards.schema import Schema, Table, Trigger
 from aegis_replication.sqlite._shards.scopes import Level, Source
 from aegis_replication.sqlite._shards.syntax import Expression, Name
@@ -49,7 +48,7 @@ def trigger_rows(schema: Schema, trigger: Trigger) -> Level:
         if not (table.column or table.is_local):  # the table stays empty until it is declared, and is then checked
             columns[name] = Column(name, content=always_own, not_null=())
         elif name != table.row_id:
-            columns[name] = _without_affinity(column)
+            columns[name] = without_affinity(column)
     sources = [Source.of_table(alias, table, columns) for alias in _ROWS_BY_EVENT[trigger.event]]
     for source in sources:
         source.is_stored = False
@@ -59,14 +58,3 @@ def trigger_rows(schema: Schema, trigger: Trigger) -> Level:
 def _own_columns(schema: Schema, table: Table) -> dict[str, Column]:
     """Return the columns of a row of the request."""
     return {name: column.only_with(()) for name, column in columns_of(schema, table, Claim(())).items()}
-
-
-def _without_affinity(column: Column) -> Column:
-    """Return a column of `new` or `old`, which a comparison converts like a parameter."""
-
-    def content(domain: Domain) -> Reason | None:
-        """Return the premises under which it stays own. Only a key that turns from text into a number doesn't."""
-        is_kept = domain.table or "text" in domain.tolerated or column.traits.isdisjoint(("text", "blob"))
-        return column.content(domain) if is_kept else None
-
-    return column._replace(traits=column.traits - AFFINITIES, content=content)
