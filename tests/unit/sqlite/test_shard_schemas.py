@@ -132,12 +132,23 @@ def test_trigger_may_name_the_key_of_its_row_as_a_handler_does(tmp_path, trigger
     assert faults_in(f"{POSTS} create trigger t after insert on {trigger}; end", tmp_path) == []
 
 
-@pytest.mark.parametrize(("own", "other", "count"), [("int", "text", 0), ("text", "", 0), ("text", "int", 1)])
-def test_trigger_reaches_another_type_of_key_only_if_that_converts_no_text(tmp_path, own, other, count):
-    schema = f"""create table users (name {own}); create table likes (fan {other});
-        create trigger t after delete on users begin delete from likes where fan = old.name; end"""
+@pytest.mark.parametrize(
+    ("own", "other", "converts"),
+    [("int", "text", False), ("text", "", False), ("text", "int", True), ("", "integer primary key", True)],
+)
+def test_trigger_that_reaches_another_type_of_key_refuses_only_keys_which_that_converts(tmp_path, own, other, converts):
+    schema = f"""create table likes (fan {own}); create table users (name {other}, likes);
+        create trigger t after insert on likes begin update users set likes = likes + 1 where name = new.fan; end"""
+    like = "insert into likes values (?1)"
+    with Shard(tmp_path, keyed_sql.declared(schema, {"users": "name", "likes": "fan"})) as shard:
+        shard(keyed_sql.Write("7", ["insert into users values (?1, 0)", like], ["7"]))
+        shard(keyed_sql.Write("ada", like))
 
-    assert len(faults_in(schema, tmp_path)) == count
+        assert shard.plainly("select likes from users") == [(1,)]
+        for key, stored in (("007", "007"), ("7.0", "7.0"), ("{007}x", "007")) * converts:
+            with pytest.raises(aegis.CommandFailed, match=r"BadShardSchema: .* give both columns the same type"):
+                shard(keyed_sql.Write(key, like, [stored]))
+        assert converts or shard(keyed_sql.Write("1.5" if own == "text" else "8", like)) == []
 
 
 @pytest.mark.parametrize("other", ["", "text"])

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from aegis_replication._base.sql_tokens import lower
 from aegis_replication.sqlite._shards.links import AFFINITIES, Domain, Traits, links_of, traits_of
-from aegis_replication.sqlite._shards.proofs import Argument, Claim, Premise, Reason, Value
+from aegis_replication.sqlite._shards.proofs import KEYS_SURVIVE, Argument, Claim, Premise, Reason, Value
 from aegis_replication.sqlite._shards.schema import Schema, Table
 
 Content: TypeAlias = Callable[[Domain], Reason | None]
@@ -106,9 +106,9 @@ def without_affinity(column: Column) -> Column:
     """Return a column that a comparison converts like a parameter, as it does those of `new` and `old`."""
 
     def content(domain: Domain) -> Reason | None:
-        """Return the premises under which it stays own. Only a key that turns from text into a number doesn't."""
+        """Return the premises under which it stays own. Only a key that turns from text into a number may not."""
         is_kept = domain.table or "text" in domain.tolerated or column.traits.isdisjoint(("text", "blob"))
-        return column.content(domain) if is_kept else None
+        return all_of([column.content(domain), [] if is_kept else [KEYS_SURVIVE]])
 
     return column.only_with(())._replace(traits=column.traits - AFFINITIES, content=content)
 

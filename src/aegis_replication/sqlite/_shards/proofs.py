@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from aegis_replication.sqlite._shards.links import Domain
 from aegis_replication.sqlite._shards.syntax import Literal, Parameter
@@ -42,6 +42,9 @@ class Claim:
 
 Premise: TypeAlias = Claim | Argument
 Reason: TypeAlias = Sequence[Premise]
+
+KEYS_SURVIVE: Final = Claim()
+"""The claim that a numeric column converts none of the request's keys into another, as it does '007'."""
 
 
 class Proofs:

@@ -15,9 +15,10 @@ from aegis_replication.sqlite._shards.declaration import Declaration
 from aegis_replication.sqlite._shards.faults import BAD_SCHEMA, MISPLACED_ROW, WHOLE, faults_of, refusal_of
 from aegis_replication.sqlite._shards.generated_ids import REPEATING_ID
 from aegis_replication.sqlite._shards.halves import Halves
-from aegis_replication.sqlite._shards.own_rows import FOREIGN_READ, OwnRows
+from aegis_replication.sqlite._shards.own_rows import FOREIGN_READ, OwnRows, is_converted
 from aegis_replication.sqlite._shards.schema import Schema
 from aegis_replication.sqlite._shards.sizing import estimate_sizes
+from aegis_replication.sqlite._shards.trigger_faults import conversion_fault
 from aegis_replication.sqlite._shards.write_check import VARYING_ROW, WriteCheck
 from aegis_replication.state_machine._shard_keys import key_paths, keys_of
 from aegis_replication.storage_engine import StorageEngine
@@ -36,6 +37,7 @@ class ShardRules:
     _db: RecordingConnection  # the writer
     _own_rows: OwnRows  # its guard
     _writes: WriteCheck
+    _conversion_fault: str  # of its settled schema
 
     def __init__(self, engine: StorageEngine, declaration: Declaration) -> None:
         self._engine, self.declaration = engine, declaration
@@ -68,6 +70,7 @@ class ShardRules:
         if self._schema is None or self._db.has_changed_schema:
             self._schema = None
             self._schema = self._settle("the database")
+            self._conversion_fault = conversion_fault(self._schema)
             self._writes.learn(self._schema)
         return self._schema
 
@@ -103,6 +106,9 @@ class ShardRules:
             return self.adoption.repair(partial(run_to_end, handler, command))
         if key_paths(type(command)):
             keys = keys_of(command)
+            if self._conversion_fault and any(map(is_converted, keys)):
+                problem = f"has a key that a numeric column changes, so {self._conversion_fault}"
+                raise CommandFailed(BAD_SCHEMA, f"{type(command).__name__} {problem}")
             return self._writes.run(command, keys, partial(self._own_rows.run, schema, handler, command, keys))
         if self.halves.pruned_to is not None:
             handler = partial(self.halves.command, db, schema, partial(run_to_end, handler))
