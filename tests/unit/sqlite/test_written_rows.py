@@ -206,7 +206,7 @@ def test_check_machine_accepts_a_declared_engine_and_reports_a_refusal_by_the_ru
 @pytest.mark.parametrize("shards", [1, 4])
 @pytest.mark.parametrize("declared_as", ["text primary key", "integer primary key", "text unique on conflict ignore"])
 @in_virtual_time
-async def test_insert_for_another_key_is_refused_although_a_conflict_skips_it(shards, declared_as):
+async def test_write_for_another_key_is_refused_although_a_conflict_skips_it(shards, declared_as):
     def catch(engine, key):
         with suppress(sqlite3.IntegrityError):
             engine.db.execute("insert into votes values ('2', 1)")
@@ -217,6 +217,7 @@ async def test_insert_for_another_key_is_refused_although_a_conflict_skips_it(sh
 
         for work in (
             "insert or ignore into votes values ('2', 1)",
+            "update or ignore votes set name = '2' where name = '1'",
             "insert into votes values ('2', 1) on conflict do nothing",
             "insert into votes values ('2', 1) on conflict do update set count = 2 where count is null",
             catch,
