@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from copy import deepcopy
 from functools import wraps
+from types import MappingProxyType
 from typing import Any, Final
 
 from aegis_replication._base.introspection import signature_of
@@ -48,6 +49,11 @@ def _is_mutable(value: Any) -> bool:
     return cls.__hash__ is object.__hash__ or any(_is_mutable(getattr(value, name, None)) for name in names)
 
 
+def _copy_of(default: Any) -> Any:
+    """Return a deep copy. `deepcopy` refuses the read-only view of a dict, which linters advise as a default."""
+    return MappingProxyType(deepcopy({**default})) if type(default) is MappingProxyType else deepcopy(default)
+
+
 def _with_copies(method: Any, defaults: dict[str, tuple[int | None, Any]]) -> Callable[..., Any]:
     """Return a method that passes a copy of each of these defaults, unless its caller gives that argument."""
 
@@ -56,7 +62,7 @@ def _with_copies(method: Any, defaults: dict[str, tuple[int | None, Any]]) -> Ca
         """Call the method with the copies."""
         for name, (position, default) in defaults.items():
             if name not in kwargs and (position is None or position >= len(args)):
-                kwargs[name] = deepcopy(default)
+                kwargs[name] = _copy_of(default)
         return method.__get__(engine, type(engine))(*args, **kwargs)
 
     setattr(call, _MARK, True)

@@ -1,7 +1,9 @@
 """A marked method of an SQLiteEngine is a request, which takes the path of a request class."""
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Annotated
 
 import pytest
@@ -357,6 +359,18 @@ async def test_each_run_of_a_method_gets_a_fresh_mutable_default():
 async def test_default_is_copied_only_if_it_can_change():
     async with running(Tags) as (_, db):
         assert [await db.machine(Tags).fill(), await db.machine(Tags).fill()] == [(1, True)] * 2
+
+
+@in_virtual_time
+async def test_read_only_view_of_a_dict_can_be_a_default():
+    class Viewing(Votes):
+        @aegis.command
+        def tag(self, tags: Mapping[str, list[str]] = MappingProxyType({"tea": []})) -> int:
+            tags["tea"].append("new")
+            return len(tags["tea"])
+
+    async with running(Viewing) as (_, db):
+        assert [await db.machine(Viewing).tag(), await db.machine(Viewing).tag()] == [1, 1]
 
 
 @in_virtual_time
