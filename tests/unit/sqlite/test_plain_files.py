@@ -31,6 +31,7 @@ EVERYTHING = """
     delete from "date" where id = 50;
     create table changes (name primary key, day references "date" (id)) without rowid;
     insert into changes values ('a', 1);
+    create table time (unit default 'subsec', zone default 'utc');
     create virtual table boxes using rtree(id, low, high);
     insert into boxes values (3, 1, 2);
 """
