@@ -1,13 +1,14 @@
 """Gives a handler that is called through `super()` a savepoint, as it has when it is called through `self`."""
 
 import inspect
+import sqlite3
 from collections.abc import Callable, Iterable
 from functools import wraps
 from threading import get_ident
 from typing import Any, Final
 from weakref import WeakSet
 
-from aegis_replication.sqlite._connection import running
+from aegis_replication.sqlite._connection import finish_early, running
 from aegis_replication.sqlite._recording import RecordingConnection
 
 _wrappers: Final[WeakSet[Callable[..., Any]]] = WeakSet()
@@ -33,8 +34,17 @@ def _in_savepoint(method: Callable[..., Any], name: str) -> Callable[..., Any]:
         db = running.get(get_ident())
         if isinstance(db, RecordingConnection) and db.is_recording and getattr(type(self), name, call) is not call:
             with db:
-                return method(self, *args, **kwargs)
+                return _finished(method(self, *args, **kwargs))
         return method(self, *args, **kwargs)
 
     _wrappers.add(call)
     return call
+
+
+def _finished(result: Any) -> Any:
+    """Return a result whose statements have ended. SQLite releases no savepoint while a `returning` has rows left."""
+    if isinstance(result, sqlite3.Cursor):
+        if not hasattr(result, "unread"):
+            finish_early(result)
+        return result
+    return iter([*result]) if inspect.isgenerator(result) else result

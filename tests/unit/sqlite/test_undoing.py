@@ -129,6 +129,22 @@ async def test_handler_that_fails_is_undone_when_it_was_called_through_super():
     assert Pricing().take(2) == 6
 
 
+@pytest.mark.parametrize("wrap", [lambda cursor: cursor, lambda cursor: (row for row in cursor)])
+@in_virtual_time
+async def test_handler_that_is_called_through_super_may_return_unread_rows(wrap):
+    class Adding(Stock):
+        @aegis.command
+        def add(self, count: int) -> list[tuple[int]]:
+            return wrap(self.db.execute("insert into stock values (?) returning count", [count]))
+
+    class Doubling(Adding):
+        def add(self, count):
+            return super().add(2 * count)
+
+    async with running(Doubling) as (_, db):
+        assert await db.machine(Doubling).add(2) == [(4,)]
+
+
 # --- the node's savepoints ---
 
 
