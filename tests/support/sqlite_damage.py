@@ -20,14 +20,24 @@ def zero_page(path, tree="notes", place=0.5):
     """Zero one leaf of a table or an index in a closed file."""
     with closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True)) as db:
         leaves = db.execute("select pageno from dbstat where name = ? and pagetype = 'leaf'", [tree]).fetchall()
+    overwrite(path, (leaves[int(place * len(leaves))][0] - 1) * PAGE_BYTES, bytes(PAGE_BYTES))
+
+
+def overwrite(path, offset, content):
     with _as_the_disk(path) as file:
-        file.seek((leaves[int(place * len(leaves))][0] - 1) * PAGE_BYTES)
-        file.write(bytes(PAGE_BYTES))
+        file.seek(offset)
+        file.write(content)
 
 
 def zero_header(path):
-    with _as_the_disk(path) as file:
-        file.write(bytes(100))
+    overwrite(path, 0, bytes(100))
+
+
+def zero_last_sector(path, tree):
+    """Zero the end of a small table's only page, where its rows are."""
+    with closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True)) as db:
+        [(page,)] = db.execute("select pageno from dbstat where name = ?", [tree])
+    overwrite(path, page * PAGE_BYTES - 512, bytes(512))
 
 
 def cut(path, share=0.5):

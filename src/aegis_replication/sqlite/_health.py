@@ -2,12 +2,19 @@
 
 *Damage* is a fault in the file's structure, as `quick_check` finds it. An error of a statement only causes that check,
 because a changed function or collation can raise the same one on every replica, where no other copy would help.
+
+An *edit* changes both the writer's `data_version` and the number of commits in the WAL's index. Each alone proves
+nothing: another program's checkpoint changes the first, and the node's own commits change the second.
 """
 
 import errno
+import os
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from io import FileIO
+from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from threading import Lock, get_ident
 from typing import Final
@@ -16,19 +23,21 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._base.sqlite_files import ENGINE_FILE, error_code
 from aegis_replication.errors import StorageError
 from aegis_replication.sqlite._connection import GuardedConnection, read_plainly, running
-from aegis_replication.sqlite._seal import broken_seal, remove_seal, seal
+from aegis_replication.sqlite._seal import HeaderDamaged, broken_seal, remove_seal, seal
 from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.state_machine._redaction import public
 
 _DAMAGED: Final = f"its {ENGINE_FILE} is damaged"
+_LOST: Final = f"its {ENGINE_FILE}, or a file beside it, was deleted, emptied or replaced"
 _EDITED: Final = f"another program has written its {ENGINE_FILE}"
 
 # The other extended codes of SQLITE_CORRUPT come from a program's mistakes, as with an external full-text index.
 _SIGNS_OF_DAMAGE: Final = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_IOERR_CORRUPTFS
 _FAULTS_OF_STRUCTURE: Final = "*** in database", "wrong # of entries"  # the check reports them before any other
-_LACK_OF_ROOM: Final = sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE
-_FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
-_EMPTIES_CACHE: Final = sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR  # which also changes the data_version
+# SQLite reports a quota as any other write that fails. Unlike a failed flush, that leaves the file as it was.
+_LACK_OF_ROOM: Final = sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_WRITE
+_FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT, errno.EFBIG
+_COMMITS: Final = slice(8, 12)  # `iChange` in the WAL's index: https://sqlite.org/walformat.html
 
 
 class SQLiteHealth(FileHealth):
@@ -36,12 +45,15 @@ class SQLiteHealth(FileHealth):
 
     _path: Path
     _mark: Path  # exists while `is_edited`, so that a restart doesn't forget that
+    _index: mmap  # the start of the WAL's index, which each batch reads
 
     def __init__(self, connect: Callable[[str], GuardedConnection]) -> None:
         super().__init__()
         self._connect = connect
         self._writer: GuardedConnection | None = None  # while the file is open
-        self._version: int | None = None  # the writer's data_version, which only other connections change
+        self._version = self._commits = 0  # at the last look for an edit, and after the writer's last commit
+        self._opened = ExitStack()  # closing a file of SQLite ends its locks, so that waits until the writer closes
+        self._inodes: list[int] = []  # of the open file, its WAL and the index of that
         self._is_marked = False
         self._signs = 0  # the errors that have pointed to damage
         self._checking = Lock()
@@ -49,37 +61,70 @@ class SQLiteHealth(FileHealth):
     # --- opening and closing ---
 
     def before_open(self, path: Path) -> LogIndex | None:
-        """Turn to a file. Return the entry at which it was closed, if it has been written since."""
+        """Turn to a file. Return the entry at which it was closed, if it has been written since.
+
+        Raises StorageError if its header is damaged, for which SQLite has many errors, or none.
+        """
         self._path, self._mark, self._signs = path, Path(f"{path}-edited"), 0
         if is_marked := self._mark.exists():
             self.note_edit(_EDITED)
         self._is_marked = is_marked
-        return broken_seal(path)
+        try:
+            return broken_seal(path)
+        except HeaderDamaged:
+            self.note_damage(_DAMAGED)
+            raise StorageError(public(_DAMAGED)) from None
 
     def after_open(self, writer: GuardedConnection, *, is_edited: bool) -> None:
         """Begin to watch the open file, which `is_edited` if another program has broken its seal."""
         if is_edited:
             self.note_edit(f"its {ENGINE_FILE} was changed while the node was stopped")
-        self._writer, self._version = writer, None
+        file, self._inodes = self._opened.enter_context(FileIO(f"{self._path}-shm")), self._find_inodes()
+        self._index = self._opened.enter_context(mmap(file.fileno(), _COMMITS.stop, access=ACCESS_READ))
+        self._writer, self._commits, self._version = writer, self._read_commits(), _data_version(writer)
         self.look_for_edit()
         remove_seal(self._path)
 
+    def after_failed_open(self) -> None:
+        """Check a file that couldn't be opened, because damage can cause any error there."""
+        with suppress(Exception):  # the caller gets the first error
+            if not self._damage:
+                self._check(self._path)
+
+    def before_close(self) -> None:
+        """Stop watching the file, so that the writer can remove the WAL's index."""
+        self._writer = None
+        self._opened.close()
+
     def after_close(self, applied: LogIndex | None) -> None:
         """Seal the closed file, if its last entry is known."""
-        self._writer = None
         if applied is not None and not self.is_edited:
             seal(self._path, applied)
 
+    def inspect(self) -> None:
+        """In the writer: look for a loss of the files, and for an edit."""
+        self.look_for_loss()
+        self.look_for_edit()
+
     # --- edits ---
+
+    def _read_commits(self) -> int:
+        """Return the number of commits that the WAL's index has counted."""
+        return int.from_bytes(self._index[_COMMITS], sys.byteorder)
+
+    def after_commit(self) -> None:
+        """In the writer: count its commit, unless that had no changes."""
+        if (commits := self._read_commits()) == self._commits + 1:
+            self._commits = commits
 
     def look_for_edit(self) -> None:
         """In the writer: find out whether another program has written the file."""
         if self._writer is None:
             return
-        [(version,)] = GuardedConnection.own(self._writer, "pragma data_version")  # which leaves a kept dry run alone
-        if self._version not in (version, None):
-            self.note_edit(_EDITED)
-        self._version = version
+        if (commits := self._read_commits()) != self._commits:
+            if (version := _data_version(self._writer)) != self._version:
+                self.note_edit(_EDITED)
+            self._commits, self._version = commits, version
         if (is_edited := self.is_edited) != self._is_marked:
             with suppress(OSError):  # the next call tries again
                 self._mark.touch() if is_edited else self._mark.unlink(missing_ok=True)
@@ -87,10 +132,35 @@ class SQLiteHealth(FileHealth):
 
     # --- damage ---
 
+    def _find_inodes(self) -> list[int]:
+        """Return the inodes that the names of the database have now; none if a file is missing, or empty."""
+        with suppress(FileNotFoundError):
+            if self._path.stat().st_size:
+                return [os.stat(f"{self._path}{suffix}").st_ino for suffix in ("", "-wal", "-shm")]
+        return []
+
+    def look_for_loss(self) -> None:
+        """In any thread: find out whether the writer's files still have their names, and their contents."""
+        if self._writer is not None and self._find_inodes() != self._inodes:
+            self.note_damage(_LOST)
+
+    def wal_bytes(self) -> int:
+        """In the writer: return the size of the WAL. Raises FileNotFoundError if that is lost."""
+        try:
+            return os.stat(f"{self._path}-wal").st_size
+        except FileNotFoundError:
+            self.look_for_loss()
+            raise
+
+    def require_files(self) -> None:
+        """Raise StorageError if the files are lost. A new connection would take their place for an empty database."""
+        self.look_for_loss()
+        if self._damage == _LOST:
+            raise StorageError(public(_LOST))
+
     def on_error(self, error: BaseException) -> None:
         """In any thread: take an error of the file. If it points to damage, find out before its request ends."""
-        if error_code(error) in _EMPTIES_CACHE:
-            self._version = None
+        self.look_for_loss()
         if getattr(error, "sqlite_errorcode", 0) in _SIGNS_OF_DAMAGE:
             with self._checking, suppress(sqlite3.Error):  # the caller gets the first error
                 self._signs += 1
@@ -109,7 +179,7 @@ class SQLiteHealth(FileHealth):
 
     def require_intact(self, copy: Path) -> None:
         """Raise StorageError if a copy of the file has its damage or its edit. Copying looks into no page."""
-        if self.is_edited or not self._check(copy):
+        if self.flaw or not self._check(copy):
             raise StorageError(public(f"{self.flaw}, so that file isn't passed on"))
 
     def _check(self, path: Path) -> bool:
@@ -143,3 +213,8 @@ class SQLiteHealth(FileHealth):
     def is_lack_of_room(self, error: BaseException) -> bool:
         """Return whether SQLite has met a full disk. It has then undone the transaction, or does so when it closes."""
         return getattr(error, "sqlite_errorcode", 0) in _LACK_OF_ROOM or getattr(error, "errno", 0) in _FULL_ERRNOS
+
+
+def _data_version(writer: GuardedConnection) -> int:
+    """Return a number that changes when another connection commits or empties the WAL. A kept dry run stays."""
+    return int(GuardedConnection.own(writer, "pragma data_version")[0][0])

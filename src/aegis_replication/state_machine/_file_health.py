@@ -12,6 +12,11 @@ class FileHealth:
         self.is_edited = False  # whether another program has written them
         self._damage = ""
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether a part of the files can't be read."""
+        return bool(self._damage)
+
     def note_damage(self, damage: str) -> None:
         """Note that a part of the files can't be read."""
         self.flaw = self._damage = damage
@@ -28,8 +33,8 @@ class FileHealth:
         """Forget all flaws, because other files take the place of these."""
         self.is_edited, self.flaw, self._damage = False, "", ""
 
-    def look_for_edit(self) -> None:
-        """In the writer: find out whether another program has written the files."""
+    def inspect(self) -> None:
+        """In the writer: look for what another program has done to the files, which no request may come to notice."""
 
     def is_lack_of_room(self, error: BaseException) -> bool:
         """Return whether an error comes from a full disk, and the engine has all its commits once it is reopened."""

@@ -205,6 +205,7 @@ class DurableSessionMachine(SessionMachine):
             raise CorruptRecord(files, 0, f"its state at entry {position.index}", "an older or empty state")
         yield from self._restore_in_steps(chain([head], stream), restore_own)
         self._stored_sessions, self._stored_results = set(self._sessions), {}
+        self._is_open = True  # also if the former files were too damaged to be opened
 
     def _abandon_restore(self) -> None:
         """Let the wrapped machine undo a restore that will not be finished."""

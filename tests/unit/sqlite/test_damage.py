@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import sqlite3
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from tests.support.sqlite_clusters import (
     tables_in,
     until,
 )
-from tests.support.sqlite_damage import cut, edit, is_intact, zero_header, zero_page
+from tests.support.sqlite_damage import cut, edit, is_intact, overwrite, zero_header, zero_last_sector, zero_page
 from tests.support.sqlite_recorded import deployment
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -39,6 +39,9 @@ FILL = f"""with recursive n (i) as (select 1 union all select i + 1 from n where
     insert into notes select 'k' || i, printf('%0200d', i) from n"""
 COUNT = "select count(*) from notes not indexed"
 ERASE = "delete from notes"
+NEW = "insert into notes values ('new', 'z')"
+SHORT_LOG = {"snapshot_threshold": 4, "trailing_entries": 0}
+zero_index_page = partial(zero_page, tree="by_body")  # which no comparison reads
 
 with_and_without_shards = pytest.mark.parametrize("shards", [None, 1])
 
@@ -135,7 +138,7 @@ async def test_handler_cannot_hide_damage_by_catching_its_error(tmp_path):
 @in_virtual_time
 async def test_follower_whose_replay_meets_a_damaged_index_fetches_the_state(tmp_path, shards):
     async with filled(tmp_path, shards=shards) as it:
-        await while_stopped(it, partial(zero_page, tree="by_body"), node := it.others[0])
+        await while_stopped(it, zero_index_page, node := it.others[0])
 
         await it.db.call_all(command("update notes set body = body || 'x'"))
 
@@ -160,13 +163,50 @@ async def test_node_whose_file_cannot_be_opened_starts_and_fetches_the_state(tmp
         await while_stopped(it, damage, it.leader)
 
         await healed(it, it.leader)
+        await it.cluster.stop(it.leader)
+        assert os.path.exists(f"{it.file(it.leader)}-seal")  # noqa: ASYNC240
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        partial(zero_last_sector, tree="aegis_schema"),
+        *(partial(overwrite, offset=offset, content=b"\x0c") for offset in (18, 47, 68)),
+    ],
+    ids=["first schema", "write version", "schema format", "application id"],
+)
+@in_virtual_time
+async def test_damage_heals_although_sqlite_gives_it_another_error(tmp_path, damage):
+    async with filled(tmp_path) as it:
+        await while_stopped(it, damage, "n1")
+
+        await healed(it, "n1")
+
+
+@pytest.mark.linux
+@with_and_without_shards
+@pytest.mark.parametrize(
+    "lose",
+    [Path.unlink, partial(cut, share=0), lambda path: [os.unlink(f"{path}-{each}") for each in ("wal", "shm")]],
+    ids=["deleted", "emptied", "log deleted"],
+)
+@in_virtual_time
+async def test_file_that_a_running_leader_loses_reaches_no_backup(tmp_path, shards, lose):
+    async with filled(tmp_path, shards=shards) as it:
+        await damage_leader(it, lambda _: None)  # a restart empties the WAL
+        lose(it.file(it.leader))
+
+        await it.db.export_sqlite(tmp_path / "export.db")
+
+        assert len(tables_in(tmp_path / "export.db")["notes"]) == ROWS
+        await healed(it, it.leader)
 
 
 @with_and_without_shards
 @in_virtual_time
 async def test_backup_takes_an_intact_replica(tmp_path, shards):
     async with filled(tmp_path, shards=shards) as it:
-        await damage_leader(it, partial(zero_page, tree="by_body"))  # which no comparison reads
+        await damage_leader(it, zero_index_page)
 
         await it.db.export_sqlite(tmp_path / "export.db")
 
@@ -176,10 +216,10 @@ async def test_backup_takes_an_intact_replica(tmp_path, shards):
 
 @in_virtual_time
 async def test_new_replica_gets_an_intact_state_although_its_leader_is_damaged(tmp_path):
-    async with filled(tmp_path, snapshot_threshold=4, trailing_entries=0) as it:
+    async with filled(tmp_path, **SHORT_LOG) as it:
         for _ in range(12):
             await it.db.call(command("select 1"))
-        await damage_leader(it, partial(zero_page, tree="by_body"))
+        await damage_leader(it, zero_index_page)
 
         await it.cluster.add_node()
 
@@ -198,6 +238,19 @@ async def test_two_damaged_replicas_take_the_state_of_the_third_and_raise_a_last
         shutil.rmtree(kept(it, "n1")[0])
 
         assert alarm.startswith("most replicas of the cluster have set their states aside (n1, n2)")
+        assert problems(it) == []
+
+
+@in_virtual_time
+async def test_learner_that_has_healed_raises_no_alarm(tmp_path):
+    async with filled(tmp_path, 1) as it:
+        node = await it.cluster.start(it.cluster._make_member(None))
+        await it.db.add_node(node.id, f"{node.id}.invalid:1", voter=False)
+        await asyncio.sleep(3)
+
+        await while_stopped(it, zero_header, node.id)
+
+        await healed(it, node.id)
         assert problems(it) == []
 
 
@@ -243,11 +296,83 @@ async def test_without_an_intact_replica_only_the_damaged_rows_and_the_backups_f
             await it.db.backup(tmp_path / "notes.backup")
         with pytest.raises(aegis.CommandFailed, match="malformed"):
             await count(it)
-        await it.db.call(command("insert into notes values ('new', 'z')"))
+        await it.db.call(command(NEW))
 
         assert await it.db.query(query("select name from notes where body = 'z'")) == [["new"]]
-        await until(lambda: all("no other member has an intact state" in each.repair for each in statuses(it.cluster)))
+        await until(
+            lambda: all("no other member offers an intact state" in each.repair for each in statuses(it.cluster))
+        )
         assert not any(kept(it, node) for node in it.cluster.nodes)
+
+
+@in_virtual_time
+async def test_without_an_intact_replica_restarted_followers_take_entries_again(tmp_path):
+    async with filled(tmp_path) as it:
+        await while_stopped(it, zero_page, "n1", "n2", "n3")
+        await asyncio.sleep(15)
+
+        for node in it.cluster.nodes.keys() - {it.cluster.leader}:
+            await while_stopped(it, lambda _: None, node)
+            await asyncio.sleep(15)
+
+        assert await it.db.call(command(NEW)) == []
+
+
+@pytest.mark.parametrize(("size", "shards"), [(1, None), (1, 1), (3, None)])
+@in_virtual_time
+async def test_without_an_intact_replica_a_new_node_stops_no_writes(tmp_path, size, shards):
+    async with filled(tmp_path, size, shards, **SHORT_LOG) as it:
+        for _ in range(12):
+            await it.db.call_all(command("select 1"))
+        await while_stopped(it, zero_index_page, *it.cluster.nodes)
+
+        with suppress(aegis.AegisError):  # it gets no state
+            await it.cluster.add_node()
+        await asyncio.sleep(15)
+
+        assert await it.db.call_all(command(NEW)) == [[]]
+
+
+@in_virtual_time
+async def test_damaged_majority_serves_if_the_intact_replica_is_behind_the_log(tmp_path):
+    async with filled(tmp_path, **SHORT_LOG) as it:
+        await it.cluster.stop("n3")
+        for _ in range(12):
+            await it.db.call(command("select 1"))
+        await while_stopped(it, zero_index_page, "n1", "n2")
+
+        await it.cluster.start("n3")
+        await asyncio.sleep(15)
+
+        assert await it.db.call(command(NEW)) == []
+        assert is_intact(it.file("n3"))
+
+
+@in_virtual_time
+async def test_damaged_majority_serves_while_the_intact_replica_is_down_and_heals_when_it_returns(tmp_path):
+    async with filled(tmp_path) as it:
+        await it.cluster.stop("n3")
+        await while_stopped(it, zero_page, "n1", "n2")
+        await until(lambda: sum("no other member offers" in each for each in it.halts()) == 2)
+        await it.db.call(command("update notes set body = 'z' where rowid = 1"))
+
+        await it.cluster.start("n3")
+
+        await healed(it, "n1", "n2")
+        assert await it.db.query(query("select name from notes where body = 'z'")) == [["k1"]]
+
+
+@in_virtual_time
+async def test_replay_that_meets_tolerated_damage_gets_no_advice_to_skip_the_entry(tmp_path):
+    async with filled(tmp_path) as it:
+        places = iter([0.2, 0.5, 0.8])
+        await while_stopped(it, lambda path: zero_page(path, "by_body", next(places)), "n1", "n2", "n3")
+
+        for row in range(1, ROWS, 10):
+            with suppress(aegis.AegisError):
+                await it.db.call(command(f"update notes set body = body || 'x' where rowid = {row}"), timeout=2)
+
+        assert [each for each in it.halts() if "its engine.db is damaged" in each] == it.halts() != []
 
 
 @with_and_without_shards
@@ -258,7 +383,7 @@ async def test_sole_node_whose_file_cannot_be_opened_says_what_to_do(tmp_path, s
         zero_header(it.file("n1"))
         damaged = it.file("n1").read_bytes()
 
-        with pytest.raises(aegis.StorageError, match="damaged, and no other member has an intact state: restore a"):
+        with pytest.raises(aegis.StorageError, match="damaged, and no other member offers an intact state: restore a"):
             await it.cluster.start("n1")
 
         assert it.file("n1").read_bytes() == damaged
@@ -366,6 +491,19 @@ async def test_reading_or_copying_the_files_is_no_edit(tmp_path, use):
 
 
 @in_virtual_time
+async def test_checkpoint_of_another_program_is_no_edit_and_hides_none(tmp_path):
+    async with filled(tmp_path) as it:
+        for node in "n2", "n3":
+            edit(it.file(node), "pragma wal_checkpoint(truncate)")
+        edit(it.file("n1"), f"{ERASE}; pragma wal_checkpoint(truncate)")
+
+        for body in "ab":
+            await it.db.call(command(f"update notes set body = '{body}'"))
+
+        await healed(it, "n1")
+
+
+@in_virtual_time
 async def test_writes_of_a_release_that_keeps_no_seal_are_no_edit(tmp_path):
     async with filled(tmp_path) as it:
         await it.cluster.stop("n2")
@@ -385,7 +523,7 @@ async def test_edit_of_every_replica_counts_and_is_passed_on(tmp_path, size):
     async with filled(tmp_path, size) as it:
         await while_stopped(it, partial(edit, sql="delete from notes where rowid > 1"), *it.cluster.nodes)
 
-        await it.db.call(command("insert into notes values ('new', 'z')"), timeout=30)
+        await it.db.call(command(NEW), timeout=30)
         await it.db.export_sqlite(tmp_path / "export.db")
 
         assert len(tables_in(tmp_path / "export.db")["notes"]) == 2

@@ -2,14 +2,13 @@
 
 A replica whose files have a flaw gives them up before it uses the outcome of the task that has found it. It then
 neither answers nor leads, and fetches a member's state. Its files are kept, so nothing is lost if no voter has a
-better one: it then *tolerates* the flaw, and continues with them. An edit counts from then on, and damage fails only
-the requests and the copies that meet it.
+better one: it then continues with them. An edit counts from then on. Damage is *tolerated*: it fails only the requests
+that meet it and all copies, and the replica goes on asking for an intact state.
 """
 
 from math import inf
 from typing import Final
 
-from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus import internal
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
@@ -21,7 +20,7 @@ from aegis_replication.errors import StorageError
 _FIRST_PAUSE_MS: Final = 500.0
 _PAUSE_MS_MAX: Final = 8_000.0  # nothing tells how much room an entry needs, and a failed attempt takes what there is
 
-_NO_SOURCE: Final = "no other member has an intact state"
+_NO_SOURCE: Final = "no other member offers an intact state"
 _REMEDY: Final = "restore a backup, or a file that `.recover` of sqlite3 has made from it"
 
 
@@ -34,8 +33,7 @@ class Healing:
         self._raft, self._commands, self._status, self._tasks = raft, commands, commands.status, tasks
         self._flow, self._replacement, self.health = flow, replacement, tasks.health
         self._given_up_at = -1  # the number of snapshots that had been loaded when the files were last given up
-        # The configuration under which no voter had a better state, and that number at the time.
-        self._tolerated: tuple[LogIndex, int] | None = None
+        self._tolerated_at = -1  # likewise, when no member had a better state than the damaged files
         self._due_ms = inf  # of the next attempt after a lack of room
         self._pause_ms, self._tried_ms = _FIRST_PAUSE_MS, -inf  # the pause before the last attempt, and its time
 
@@ -45,9 +43,9 @@ class Healing:
         return self._given_up_at == self._tasks.restored_count
 
     @property
-    def _is_tolerated(self) -> bool:
-        """Whether the present files are damaged, and no voter of the present configuration had a better state."""
-        return self._tolerated == (self._raft.configuration_index, self._tasks.restored_count)
+    def is_tolerated(self) -> bool:
+        """Whether the replica continues with damaged files, because no member has offered a better state."""
+        return self._tolerated_at == self._tasks.restored_count and not self.health.is_edited
 
     def describe(self) -> str:
         """Return the flaw of the files, and what follows from it; "" if there is none."""
@@ -55,7 +53,7 @@ class Healing:
             return ""
         if type(self._tasks.failure) is LackOfRoom:
             return f"{flaw}, and {self._tasks.failure}"
-        if not self._is_tolerated:
+        if not self.is_tolerated:
             return f"{flaw}, so it takes the state of another member: start any that is down"
         return f"{flaw}, and {_NO_SOURCE}: {_REMEDY}"
 
@@ -78,7 +76,7 @@ class Healing:
             return False  # in the last case, a fetched state has failed to load, and another would too
         if not raft.configurations.members - {raft.node}:
             self._tolerate_alone()
-        if not self.health.flaw or self._is_tolerated:
+        if not self.health.flaw or self.is_tolerated:
             return False
         self._given_up_at = self._tasks.restored_count
         self._tasks.doubt(raft.log.last_index)
@@ -88,18 +86,18 @@ class Healing:
 
     def _tolerate_alone(self) -> None:
         """Continue with the files, because there is no other member. Raises StorageError if that is impossible."""
-        if not self._is_tolerated:
+        if not self.is_tolerated:
             internal.note(self._raft, self._tolerate(), is_alarming=True)
         if self._status.halted and type(self._tasks.failure) is FlawedFiles and not self._tasks.contains_failures:
             raise StorageError(self.describe())
 
     def _tolerate(self) -> str:
-        """Stop looking for a better state under the present configuration. Return a line for the log."""
+        """Accept an edit, and tolerate damage. Return a line for the log."""
         line = f"{self.health.flaw}, but {_NO_SOURCE}: continuing with that file"
         self.health.accept_edit()
         self._given_up_at = -1
         if self.health.flaw:
-            self._tolerated = self._raft.configuration_index, self._tasks.restored_count
+            self._tolerated_at = self._tasks.restored_count
         return line
 
     @property
@@ -108,8 +106,12 @@ class Healing:
         return self.has_given_up and self._tasks.has_own_state and self._commands.divergence is None
 
     def return_to_files(self) -> None:
-        """Continue with the files that were given up, because no voter has an intact state."""
+        """Continue with the files that were given up, because no voter offers an intact state."""
         self._flow.reopen(self._tolerate())
+
+    def on_offer(self) -> None:
+        """Tolerate the damage no longer, because a member has an intact state."""
+        self._tolerated_at = -1
 
     # --- a full disk ---
 

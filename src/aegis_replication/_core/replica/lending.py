@@ -4,6 +4,7 @@ Replicas without a state can't lead, and refuse their votes to a member with a s
 never lead either, so it lends its state instead. A snapshot holds only committed entries, so it is valid in any term.
 """
 
+from collections.abc import Iterable
 from math import inf
 from typing import TypeGuard
 
@@ -53,14 +54,13 @@ class Lending:
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + 2 * raft.config.heartbeat_interval_ms
-        if leader:  # which answers only if its own files have a flaw
+        if leader:  # whose own files may have a flaw
             effects.messages.append((leader, raft.group, StateAsked(raft.repair.wanted_state)))
             return
         wanted, others = raft.repair.wanted_state, sorted(raft.configurations.members - {raft.node})
         if wanted != self._wanted:
             self._wanted, self._declined = wanted, {}
-        told = raft.peer_infos
-        able = [node for node in others if node in told and told[node].format_highest >= FORMAT_LENDING]
+        able = self._able(others)
         untried = [node for node in able if node not in self._declined]
         if flow.lender not in untried:
             flow.lender = untried[0] if untried else None
@@ -70,18 +70,35 @@ class Lending:
         declined, self._declined = {node: self._declined[node] for node in able}, {}
         self._act_on_refusals(wanted, declined, others)
 
+    def _able(self, members: Iterable[NodeId]) -> list[NodeId]:
+        """Return those of `members` that are connected, and know how to lend."""
+        told = self._raft.peer_infos
+        return [node for node in members if node in told and told[node].format_highest >= FORMAT_LENDING]
+
+    def ask_for_offers(self, now_ms: float, effects: Effects) -> None:
+        """For a replica that continues with damaged files: ask whether any member has an intact state by now.
+
+        The entry stays that of the last round, which a member that catches up will reach even under load.
+        """
+        raft = self._raft
+        if now_ms >= self._due_ms and not raft.repair.lacks_state:
+            self._due_ms = now_ms + 2 * raft.config.heartbeat_interval_ms
+            if self._wanted == NOTHING:
+                self._wanted = raft.repair.wanted_state
+            others = self._able(sorted(raft.configurations.members - {raft.node}))
+            effects.messages += [(node, raft.group, StateAsked(self._wanted)) for node in others]
+
     def _act_on_refusals(self, wanted: EntryId, declined: dict[NodeId, StateDeclined], others: list[NodeId]) -> None:
         """After all connected members have declined: relay the entry, skip it, or return to flawed files."""
         raft, commands, healing = self._raft, self._commands, self._healing
         can_return = healing is not None and healing.can_return
-        voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
         lagging = {node for node, each in declined.items() if each.lacks_entry}
         hopeless = {node for node, each in declined.items() if each.has_no_intact_state}
         hopeless |= lagging & self._replacement.beyond_log
         lacking = sorted(lagging - hopeless)
         can_relay = can_return or (commands.divergence and raft.configurations.oldest_index <= commands.applied)
         is_unanimous = [*declined] == others and all(each.has_never_applied for each in declined.values())
-        if healing and can_return and voters <= hopeless:
+        if healing and can_return and self._may_return(healing, {*declined}, hopeless, lagging):
             self._replacement.beyond_log.clear()
             healing.return_to_files()
         elif lacking and can_relay and raft.leader is None:
@@ -91,15 +108,31 @@ class Lending:
         elif not others:
             commands.give_up()
 
+    def _may_return(self, healing: Healing, heard: set[NodeId], hopeless: set[NodeId], lagging: set[NodeId]) -> bool:
+        """Return whether a round allows the replica to continue with its flawed files.
+
+        An edit then counts for good, so each voter must be without a better state. Damage gives no wrong answer, and
+        can heal later, so it is enough that a majority can't lend a state now.
+        """
+        raft = self._raft
+        voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
+        if healing.health.is_edited:
+            return voters <= hopeless
+        return voters & heard <= hopeless | lagging and 2 * len(voters & heard) >= len(voters)
+
     def on_message(self, source: NodeId, message: LendingMessage, now_ms: float, effects: Effects) -> None:
         """Handle a request for this replica's state, a refusal, a lent chunk, or the reply to one."""
-        raft, flow = self._raft, self._flow
+        raft, flow, healing = self._raft, self._flow, self._healing
         if source not in raft.configurations.members:
-            return
-        if isinstance(message, StateAsked):
+            if isinstance(message, StateAsked) and not raft.log.last_index:  # a new member, which knows no others yet
+                effects.messages.append((source, raft.group, StateDeclined(message.entry, False, lacks_entry=True)))
+        elif isinstance(message, StateAsked):
             self._answer(source, message.entry, now_ms, effects)
         elif isinstance(message, SnapshotReply):
             flow.on_borrower_reply(source, message, now_ms)
+        elif healing and healing.is_tolerated and not raft.repair.lacks_state:
+            if isinstance(message, InstallSnapshot) or (source == raft.leader and not message.has_no_intact_state):
+                healing.on_offer()
         elif isinstance(message, StateDeclined) and source == raft.leader and raft.term != self._flawed_term:
             self._flawed_term = raft.term if message.has_no_intact_state else self._flawed_term
         elif source != flow.lender or not raft.repair.lacks_state:
@@ -113,9 +146,7 @@ class Lending:
         """Lend a state that includes the entry `wanted`, or decline. A leader sends its state as to any follower."""
         commands, replacement = self._commands, self._replacement
         is_flawed = self._healing is not None and self._healing.has_no_intact_state
-        if self._raft.is_leader and not is_flawed:
-            return
-        may_lend = commands.status.is_usable and replacement.verdict is None and not is_flawed
+        may_lend = commands.status.is_usable and replacement.verdict is None and not (is_flawed or self._raft.is_leader)
         if may_lend and commands.applied >= wanted.index:
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:

@@ -211,7 +211,7 @@ class EngineAdapter:
     @guarded
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the engine's digest of the part at which `walk` starts as the only piece, and note where it ends."""
-        self.machine.health.look_for_edit()  # which no command may come to notice
+        self.machine.health.inspect()
         after = [msgspec.msgpack.decode(self.machine.walk.start)] if self.machine.walk.start else []
         found: Any = self.engine.digest(*after)
         digest, position = found if isinstance(found, tuple) and len(found) == 2 else (found, None)

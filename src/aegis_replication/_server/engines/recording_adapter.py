@@ -99,6 +99,8 @@ def replay_in(engine: Any, entry: Entry, changes: bytes) -> bool:
     try:
         engine._aegis_replay(changes)
     except Diverged as error:
+        if engine._aegis_health.flaw:  # for which the advice would be wrong
+            raise
         raise Diverged(
             f"{error}. It takes the state of a member that has applied this entry. If none has, start one with the "
             f"former functions and version of SQLite, or as a last resort add {_name_of(engine, entry)!r} to "
