@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication.errors import Unavailable
+from aegis_replication.sqlite._connection import is_in_transaction
 from aegis_replication.storage.backup_file import BackupReader
 from tests.lifecycle.disks import SQLITE_NAME
 from tests.lifecycle.nodes import Node
@@ -32,20 +33,32 @@ class Canary:
     def damage(self, node: Node) -> None:
         """Give a node's replica the value `wrong_value(node)`, as faulty hardware would."""
         state, wrong = self._state(node), wrong_value(node)
-        if isinstance(state, Path):
-            _execute(state, "update registers set value = ? where key = ?", wrong, self.key)
+        if isinstance(state, Path):  # through the engine's own connection, or it would notice an edit
+            writer = self.replica(node).commands.parts.own._machine.engine._SQLiteEngine__writer
+            writer.settle()
+            if is_in_transaction(writer):
+                raise Unavailable(f"{node.name} is applying a batch")
+            writer.own("update registers set value = ? where key = ?", wrong, self.key)
         elif isinstance(state, dict):
             state[self.key] = wrong
         else:
             state.put(key := self.key.encode(), (wrong, *state.get(key)[1:]))
 
+    def edit(self, node: Node, file: Path) -> None:
+        """Write `wrong_value(node)` into the file of an SQLite engine, as another program."""
+        _execute(file, "update registers set value = ? where key = ?", wrong_value(node), self.key)
+
+    def file_on(self, node: Node) -> Path:
+        """Return the file of a node's SQLite engine."""
+        return self._state(node)
+
     def value_on(self, node: Node) -> bytes | None:
         """Return the value in a node's replica, even if that answers no client."""
-        return self._value_in(self._state(node))
+        return self.value_in(self._state(node))
 
     def kept_values(self, node: Node) -> list[bytes | None]:
         """Return the value in each copy that a node keeps of the group, read as the manual says."""
-        return [self._value_in(_read_copy(path)) for path in kept_copies(node, self.group)]
+        return [self.value_in(_read_copy(path)) for path in kept_copies(node, self.group)]
 
     def _state(self, node: Node) -> Any:
         """Return the store of the keys, the values of an engine, or the file of an SQLite engine."""
@@ -55,7 +68,8 @@ class Canary:
         engine = parts.own._machine.engine
         return engine.values if hasattr(engine, "values") else engine._directory / SQLITE_NAME
 
-    def _value_in(self, state: Any) -> bytes | None:
+    def value_in(self, state: Any) -> bytes | None:
+        """Return the value in a store, in the values of an engine, or in an SQLite file."""
         if isinstance(state, Path):
             return _execute(state, "select max(value) from registers where key = ?", self.key)[0][0]
         if isinstance(state, dict):
@@ -84,9 +98,9 @@ def _read_copy(path: Path) -> Path | dict[str, bytes]:
 
 
 def _execute(path: Path, statement: str, *values: object) -> list[Any]:
-    """Run a statement as another program would. Raises Unavailable while the engine writes."""
+    """Run a statement as another program would. Raises Unavailable while the engine writes, or on damage."""
     try:
         with closing(sqlite3.connect(f"file:{path}?mode=rw", uri=True, timeout=0)) as db, db:
             return db.execute(statement, values).fetchall()
-    except sqlite3.OperationalError as error:
+    except sqlite3.DatabaseError as error:
         raise Unavailable(f"{path}: {error}") from None

@@ -1,11 +1,12 @@
 """The storage engine of `engines`, built on `SQLiteEngine`, with and without its declaration. It also has invoices."""
 
+import sqlite3
 from pathlib import Path
 
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.storage_engine import Command, Query, ShardKey, handles
 from tests.lifecycle.engines import AMOUNT_MAX, Book, Get, Put, Show, Statement
-from tests.lifecycle.processes import CURRENT
+from tests.lifecycle.processes import CURRENT, now
 
 INVOICE_TABLES = """
     create table prices (version integer primary key);
@@ -109,6 +110,12 @@ class UndeclaredRegisters(SQLiteEngine):
         self._directory = directory
         super().open(directory)
         self._report_flush()
+
+    def commit(self) -> None:
+        if any(now() < disk.full_until for disk in CURRENT.get().disks):
+            (error := sqlite3.OperationalError("database or disk is full")).sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error
+        super().commit()
 
     def flush(self) -> None:
         CURRENT.get().tell("flush")

@@ -3,6 +3,7 @@
 from tests.lifecycle.controls import (
     cluster,
     coordination,
+    damage,
     deploys,
     divergence,
     objects,
@@ -16,7 +17,7 @@ from tests.lifecycle.controls import (
 CONTROLS = {
     name: control
     for module in (
-        *(cluster, safe_defaults, divergence, slowness, programs),
+        *(cluster, safe_defaults, divergence, damage, slowness, programs),
         *(transactions, deploys, tables, objects, coordination),
     )
     for name, control in module.CONTROLS.items()

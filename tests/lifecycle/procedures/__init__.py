@@ -2,6 +2,7 @@
 
 # Importing the modules fills the registry.
 from tests.lifecycle.procedures import (  # noqa: F401
+    damage,
     disasters,
     divergence,
     members,

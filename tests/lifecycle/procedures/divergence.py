@@ -26,14 +26,15 @@ CHOICE_OBEYED = Invariant("all replicas take the chosen state")
 TWO_COMPARISONS_SECONDS = 11
 
 
-def _replica_count(op: Operator) -> int:
+def replica_count(op: Operator) -> int:
+    """Return the number of replicas that a group has at rest."""
     return min(len(op.members), op.sharding.replication_factor) if op.sharding else len(op.members)
 
 
-@procedure(lambda op: _replica_count(op) >= 3, weight=0.7)
+@procedure(lambda op: replica_count(op) >= 3, weight=0.7)
 async def outvote_replica(op: Operator) -> None:
     """Damage the leader or a follower, and wait until it has repaired itself. Sometimes it is restarted meanwhile."""
-    canary, nodes = await _plant(op, "Let a replica be outvoted")
+    canary, nodes = await plant(op, "Let a replica be outvoted")
     if len(nodes) < 3:
         return
     node = op.random.choice([nodes[0], op.random.choice(nodes[1:])])
@@ -49,14 +50,14 @@ async def outvote_replica(op: Operator) -> None:
     if op.random.random() < 0.4:
         await op.faults.some_moment(node)
         await op.restart(node)
-    await op.insist(REPAIRED, partial(_require_agreement, op, canary))
+    await op.insist(REPAIRED, partial(require_agreement, op, canary))
     await _inspect_and_delete_copies(op, canary, damaged, REPAIRED)
 
 
-@procedure(lambda op: _replica_count(op) >= 2, weight=0.5)
+@procedure(lambda op: replica_count(op) >= 2, weight=0.5)
 async def choose_copy(op: Operator) -> None:
     """Damage half of the replicas or more, each in its own way. Watch the alarm for a while, and choose a right one."""
-    canary, nodes = await _plant(op, "Let replicas differ without a majority")
+    canary, nodes = await plant(op, "Let replicas differ without a majority")
     if len(nodes) < 2:
         return
     voters = nodes[0].rafts[canary.group].configuration.voters
@@ -92,7 +93,7 @@ def _can_catch_up_by_log(op: Operator) -> bool:
     return "snapshot_threshold" not in op.plan.raft and not is_replaced_soon
 
 
-async def _plant(op: Operator, text: str) -> tuple[Canary, list[Node]]:
+async def plant(op: Operator, text: str) -> tuple[Canary, list[Node]]:
     """Write a canary in a calm cluster. Return it, and the nodes that have it, the leader first."""
     op.record.comment(f"--- {text}")
     await op.faults.calm()
@@ -102,11 +103,11 @@ async def _plant(op: Operator, text: str) -> tuple[Canary, list[Node]]:
     await op.wait_for_health()
     group = await op.ask(f"aegis shard lookup {key}", lambda db: db.shard_of(key)) if op.sharding else DATA_GROUP
     canary = Canary(key, value_at(position), group)
-    await op.insist("the replication of a write", partial(_require_agreement, op, canary))
-    return canary, sorted(_holders(op, canary), key=lambda node: not node.rafts[group].is_leader)
+    await op.insist("the replication of a write", partial(require_agreement, op, canary))
+    return canary, sorted(holders(op, canary), key=lambda node: not node.rafts[group].is_leader)
 
 
-def _holders(op: Operator, canary: Canary) -> list[Node]:
+def holders(op: Operator, canary: Canary) -> list[Node]:
     """Return the members of the canary's group, as its leader lists them."""
     rafts = [raft for node in op.members if (raft := node.rafts.get(canary.group)) and raft.is_leader]
     if not rafts:
@@ -126,8 +127,9 @@ async def _damage(op: Operator, canary: Canary, nodes: list[Node]) -> dict[Node,
     return {node: node.process for node in nodes}
 
 
-def _require_agreement(op: Operator, canary: Canary) -> None:
-    for node in _holders(op, canary):
+def require_agreement(op: Operator, canary: Canary) -> None:
+    """Raise Unavailable unless all replicas have the canary's value, and none reports a difference."""
+    for node in holders(op, canary):
         if (value := canary.value_on(node)) != canary.value:
             raise Unavailable(f"{node.name} has {value!r}")
         if alarm := canary.replica(node).comparison.describe():
@@ -149,7 +151,7 @@ async def _choose(op: Operator, canary: Canary, node: Node) -> None:
                 if "is known to differ" not in str(error):
                     raise
             chosen_at = now()
-        _require_agreement(op, canary)
+        require_agreement(op, canary)
 
     await op.ask(CHOICE_OBEYED, attempt)
 
@@ -160,13 +162,18 @@ async def _inspect_and_delete_copies(
     """Check the copies and their mention in the status. A node that has been restarted may have lost its damage."""
     await op.faults.calm()
     await op.wait_for_health()
-    await op.insist(agreement, partial(_require_agreement, op, canary))
+    await op.insist(agreement, partial(require_agreement, op, canary))
     op.rows.damaged = set()
     for node, process in damaged.items():
         if wrong_value(node) in (values := canary.kept_values(node)):
             op.record.counts[f"kept copies with the damage{', after a restart' * process.is_dead}"] += 1
         elif not process.is_dead:
             op.record.violate(COPY_KEPT, f"the copies of {node.name} have {values}")
+    await delete_copies(op)
+
+
+async def delete_copies(op: Operator) -> None:
+    """Delete the kept copies of all members. The status must name them until then."""
     for node in op.members:
         _check_status(op, node)
         for path in kept_copies(node):

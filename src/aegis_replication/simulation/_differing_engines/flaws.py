@@ -23,7 +23,7 @@ from aegis_replication.simulation.variants import ALTERED_STATE, Variant
 from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.state_machine.base import SessionRows
 
-_FLAW: Final = "another program has written its files"
+_FLAW: Final = "its files have a flaw"
 _ENTRIES_PER_LOOK: Final = 4  # so that a flaw stays hidden for a while
 _COUNTED: Final = ("files_flawed", "files_replaced", "flaw_tolerated", "engine_disk_full")
 
@@ -31,8 +31,9 @@ _COUNTED: Final = ("files_flawed", "files_replaced", "flaw_tolerated", "engine_d
 class FlawedSubject(DifferingSubject):
     """Also knows whose files have a flaw, and whose disks are full. Both outlast a restart."""
 
-    def __init__(self, kind: EngineKind) -> None:
+    def __init__(self, kind: EngineKind, *, is_damage: bool) -> None:
         super().__init__(kind, is_recorded=False)
+        self.is_damage = is_damage  # whether the flaws are damage, or else edits
         # For each node with a flaw: the nodes that have had none since. Only these are sure to have a better state.
         self.flawed: dict[NodeId, set[NodeId]] = {}
         self.full: set[NodeId] = set()
@@ -46,7 +47,7 @@ class FlawedSubject(DifferingSubject):
 
 
 class _Health(FileHealth):
-    """Checks that a flaw is tolerated only for lack of an intact state that the log can bring up to date."""
+    """Checks that an edit counts only for lack of an intact state that the log can bring up to date."""
 
     def __init__(self, host: Host, subject: FlawedSubject) -> None:
         super().__init__()
@@ -54,11 +55,13 @@ class _Health(FileHealth):
 
     def accept_edit(self) -> None:
         host, raft = self._host, self._host.replica(GROUP).raft
+        host.disk.faults["flaw_tolerated"] += 1
+        if not self.is_edited:
+            return
         voters = self._subject.flawed.pop(host.node).intersection(raft.configuration.voters)
         if intact := {each for each in voters if self._subject.disks[each].state.index >= raft.log.base.index}:
             detail = f"{host.node} continues with its files, although {min(intact)} has intact ones"
-            raise InvariantBroken("a flaw is tolerated only if no voter is intact", detail)
-        host.disk.faults["flaw_tolerated"] += 1
+            raise InvariantBroken("an edit counts only if no voter is intact", detail)
         super().accept_edit()
 
     def is_lack_of_room(self, error: BaseException) -> bool:
@@ -87,7 +90,7 @@ class _Engine(DifferingEngine):
     def _finds_flaw(self) -> bool:
         """Return whether the files have a flaw, and report it if so."""
         if is_flawed := self._host.node in self._subject.flawed:
-            self._health.note_edit(_FLAW)
+            (self._health.note_damage if self._subject.is_damage else self._health.note_edit)(_FLAW)
         return is_flawed
 
     def commit(self, term: int, index: int, rows: SessionRows) -> None:
@@ -142,16 +145,25 @@ class EngineFlawRun(ReplicationRun):
 
     def __init__(self, seed: int, options: Options) -> None:
         variant = Variant("engine-flaws", "", "flaws", 0.0, _flaws_plan, self._script, counted=_COUNTED)
-        self._flawed_subject = FlawedSubject(EngineKind.of_seed(seed | 1))
+        self._flawed_subject = FlawedSubject(EngineKind.of_seed(seed | 1), is_damage=bool(seed & 1))
         super().__init__(seed, options, self._flawed_subject, variant)
 
     def _script(self, cluster: Cluster) -> None:
         self._flaws = _Flaws(cluster, cluster.clock.random("flaws"))
         self._flaws.begin(self._flawed_subject)
 
+    def _mend_latest_files(self) -> None:
+        """Take the damage out of the files that have applied the most, as an operator may. The others must heal."""
+        subject, cluster = self._flawed_subject, self.cluster
+        node = max(sorted(subject.disks), key=lambda each: subject.disks[each].state.index)
+        if subject.flawed.pop(node, None) is not None:
+            cluster.crash(node, losing="nothing")
+
     def heal(self) -> None:
         """End the faults, heal the cluster, and check that no replica keeps a flaw that it has found."""
         self._flaws.stop()
+        if self._flawed_subject.is_damage:
+            self._mend_latest_files()
         super().heal()
         for host in self.cluster.hosts.values():
             if (healing := host.replica(GROUP).healing) and healing.health.flaw:

@@ -107,3 +107,10 @@ bugs.add(
     instead(Healing, "resume_after_lack_of_room", lambda healing, now_ms: None),
     scenario="engine-flaws",
 )
+
+bugs.add(
+    "tolerated_damage_stays",
+    "a replica that has continued with damaged files never takes an intact state",
+    instead(Healing, "on_offer", lambda healing: None),
+    scenario="engine-flaws",
+)
