@@ -37,10 +37,11 @@ TOO_OLD = "965082f4"  # 0.8.0
 EARLIER = {
     "0.9.0": ("64c22c53", 15),
     "0.10.0": ("d1752d1c", 15),
+    "0.11.0": ("8b5f385c", 16),
 }
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
-LAST = list(EARLIER)[-1]
-MACHINES = {"accounts": "sqlite_machine:accounts", **ENGINES}
+LAST = "0.10.0"  # the last release with the previous entry format
+MACHINES = {"accounts": "sqlite_machine:accounts", "tables": "counting_tables:Tables", **ENGINES}
 
 
 async def until(what: str, is_true) -> None:
@@ -232,12 +233,13 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
 @pytest.mark.parametrize(
     ("version", "kind", "shards"),
     [
+        ("0.11.0", "tables", None),
         ("0.10.0", "keys", None),
         ("0.10.0", "keys", 3),
         ("0.10.0", "accounts", None),
         ("0.10.0", "plain", None),
         ("0.10.0", "transactional", 3),
-        *variants.long(("0.9.0", "keys", 3)),
+        *variants.long(("0.9.0", "keys", 3), ("0.11.0", "keys", 3)),
     ],
 )
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
@@ -247,8 +249,9 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
     source, examples = unpack_release(commit) / "src", unpack_release(commit) / "examples"
     monkeypatch.chdir(examples)  # upgraded nodes also run the released machine
     environment = {"PYTHONPATH": str(source)}
-    if kind in ENGINES:
-        shutil.copy(Path(__file__).with_name("counting_engines.py"), examples)
+    if kind in (*ENGINES, "tables"):
+        for module in "counting_engines.py", "counting_tables.py":
+            shutil.copy(Path(__file__).with_name(module), examples)
         environment["AEGIS_RAFT__SNAPSHOT_THRESHOLD"] = "300"  # so that each release starts from the other's snapshots
     with LocalProcesses(
         tmp_path / "cluster",
@@ -263,7 +266,7 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
         ):
             # The second step for n1 is a rollback, which is possible for as long as n3 is old.
-            for name in ("n1", "n2", "n1", "n3", "n1") if version == LAST else sorted(cluster.nodes):
+            for name in ("n1", "n2", "n1", "n3", "n1") if version != "0.9.0" else sorted(cluster.nodes):
                 wait_for_old_client()
                 wait_for_new_client()
                 await until("all write the old format", lambda: replica_formats(cluster) == {old_format})
@@ -273,6 +276,7 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             wait_for_new_client()
 
         assert set(cluster.stop().values()) == {0}
+    assert not [*tmp_path.glob("cluster/*/machines/outvoted/*")]
 
 
 def last_release(source: Path) -> dict[str, str]:
