@@ -53,7 +53,7 @@ class SQLiteHealth(FileHealth):
         self._writer: GuardedConnection | None = None  # while the file is open
         self._version = self._commits = 0  # at the last look for an edit, and after the writer's last commit
         self._opened = ExitStack()  # closing a file of SQLite ends its locks, so that waits until the writer closes
-        self._inodes: list[int] = []  # of the open file, its WAL and the index of that
+        self._inodes: list[int | None] = []  # of the open file, its WAL and the index of that
         self._is_marked = False
         self._signs = 0  # the errors that have pointed to damage
         self._checking = Lock()
@@ -132,16 +132,23 @@ class SQLiteHealth(FileHealth):
 
     # --- damage ---
 
-    def _find_inodes(self) -> list[int]:
-        """Return the inodes that the names of the database have now; none if a file is missing, or empty."""
-        with suppress(FileNotFoundError):
-            if self._path.stat().st_size:
-                return [os.stat(f"{self._path}{suffix}").st_ino for suffix in ("", "-wal", "-shm")]
-        return []
+    def _find_inodes(self) -> list[int | None]:
+        """Return the inodes that the database, its WAL and the index of that have now; None for what is lost."""
+        found = list[int | None]()
+        for suffix in "", "-wal", "-shm":
+            try:
+                status = os.stat(f"{self._path}{suffix}")
+                found.append(status.st_ino if suffix or status.st_size else None)
+            except FileNotFoundError:
+                found.append(None)
+        return found
 
     def look_for_loss(self) -> None:
         """In any thread: find out whether the writer's files still have their names, and their contents."""
-        if self._writer is not None and self._find_inodes() != self._inodes:
+        if self._writer is not None and (found := self._find_inodes()) != self._inodes:
+            if found[0] != self._inodes[0]:  # the mark of an edit keeps a restart from trusting what has that name
+                self.is_lost = True
+                self.note_edit(_LOST)
             self.note_damage(_LOST)
 
     def wal_bytes(self) -> int:

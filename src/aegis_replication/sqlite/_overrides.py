@@ -34,17 +34,17 @@ def _in_savepoint(method: Callable[..., Any], name: str) -> Callable[..., Any]:
         db = running.get(get_ident())
         if isinstance(db, RecordingConnection) and db.is_recording and getattr(type(self), name, call) is not call:
             with db:
-                return _finished(method(self, *args, **kwargs))
+                return finished(method(self, *args, **kwargs))
         return method(self, *args, **kwargs)
 
     _wrappers.add(call)
     return call
 
 
-def _finished(result: Any) -> Any:
+def finished(result: Any) -> Any:
     """Return a result whose statements have ended. SQLite releases no savepoint while a `returning` has rows left."""
     if isinstance(result, sqlite3.Cursor):
         if not hasattr(result, "unread"):
             finish_early(result)
         return result
-    return iter([*result]) if inspect.isgenerator(result) else result
+    return iter([*result]) if hasattr(result, "__next__") else result

@@ -10,6 +10,7 @@ class FileHealth:
     def __init__(self) -> None:
         self.flaw = ""  # why the files may not hold the replica's state; "" if nothing is known
         self.is_edited = False  # whether another program has written them
+        self.is_lost = False  # whether reopening them would find other files, or none
         self._damage = ""
 
     @property
@@ -31,7 +32,7 @@ class FileHealth:
 
     def forget(self) -> None:
         """Forget all flaws, because other files take the place of these."""
-        self.is_edited, self.flaw, self._damage = False, "", ""
+        self.is_edited, self.is_lost, self.flaw, self._damage = False, False, "", ""
 
     def inspect(self) -> None:
         """In the writer: look for what another program has done to the files, which no request may come to notice."""

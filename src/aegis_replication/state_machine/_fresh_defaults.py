@@ -51,7 +51,9 @@ def _is_mutable(value: Any) -> bool:
 
 def _copy_of(default: Any) -> Any:
     """Return a deep copy. `deepcopy` refuses the read-only view of a dict, which linters advise as a default."""
-    return MappingProxyType(deepcopy({**default})) if type(default) is MappingProxyType else deepcopy(default)
+    if type(default) is MappingProxyType:
+        return MappingProxyType({key: _copy_of(value) for key, value in default.items()})
+    return deepcopy(default)
 
 
 def _with_copies(method: Any, defaults: dict[str, tuple[int | None, Any]]) -> Callable[..., Any]:

@@ -349,17 +349,48 @@ async def test_damaged_majority_serves_if_the_intact_replica_is_behind_the_log(t
 
 
 @in_virtual_time
-async def test_damaged_majority_serves_while_the_intact_replica_is_down_and_heals_when_it_returns(tmp_path):
+async def test_damaged_majority_answers_nothing_while_the_intact_replica_is_down(tmp_path):
     async with filled(tmp_path) as it:
         await it.cluster.stop("n3")
         await while_stopped(it, zero_page, "n1", "n2")
-        await until(lambda: sum("no other member offers" in each for each in it.halts()) == 2)
-        await it.db.call(command("update notes set body = 'z' where rowid = 1"))
+        await until(lambda: sum("start any that is down" in each for each in it.halts()) == 2)
+
+        with pytest.raises(aegis.Unavailable):
+            await it.db.query(query("select 1"))
+
+        await it.cluster.start("n3")
+        await healed(it, "n1", "n2")
+
+
+@in_virtual_time
+async def test_tolerated_damage_heals_when_an_intact_replica_appears(tmp_path):
+    async with filled(tmp_path) as it:
+        await while_stopped(it, partial(shutil.copy, dst=tmp_path / "intact.db"), "n3")
+        await while_stopped(it, zero_page, "n1", "n2", "n3")
+        await until(lambda: sum("no other member offers" in each for each in it.halts()) == 3)
+
+        def put_back(path):
+            shutil.copy(tmp_path / "intact.db", path)
+            os.unlink(f"{path}-seal")
+
+        await while_stopped(it, put_back, "n3")
+
+        await healed(it, "n1", "n2")
+
+
+@in_virtual_time
+async def test_damaged_follower_passes_its_last_entry_to_the_only_intact_voter_that_is_up(tmp_path):
+    async with filled(tmp_path) as it:
+        await while_stopped(it, partial(overwrite, offset=4096, content=bytes(4096)), "n2")  # the map of pointers
+        await it.cluster.stop("n3")
+        await it.db.call(command("delete from notes where rowid between 20 and 150"))
+        while not it.halts():  # noqa: ASYNC110
+            await asyncio.sleep(0.0001)  # the repair would be over within a pause of `until`
+        await it.cluster.stop("n1")
 
         await it.cluster.start("n3")
 
-        await healed(it, "n1", "n2")
-        assert await it.db.query(query("select name from notes where body = 'z'")) == [["k1"]]
+        assert await it.db.query(query(COUNT), timeout=60) == [[ROWS - 131]]
 
 
 @in_virtual_time
@@ -461,6 +492,37 @@ async def test_edit_just_before_a_stop_outlasts_restarts(tmp_path):
         await it.cluster.start("n3")
 
         await healed(it, "n1")
+
+
+def replace_by_an_empty_copy(path):
+    with closing(sqlite3.connect(path)) as db:
+        db.execute("vacuum into ?", [copy := f"{path.parents[3]}/copy.db"])
+    edit(copy, f"pragma journal_mode = wal; {ERASE}")
+    os.replace(copy, path)
+
+
+@pytest.mark.linux
+@in_virtual_time
+async def test_file_that_is_replaced_just_before_a_stop_is_not_sealed(tmp_path):
+    async with filled(tmp_path) as it:
+        replace_by_an_empty_copy(it.file("n1"))
+
+        await while_stopped(it, lambda _: None, "n1")
+
+        await healed(it, "n1")
+
+
+@pytest.mark.linux
+@in_virtual_time
+async def test_no_replica_returns_to_a_file_that_has_taken_the_place_of_its_own(tmp_path):
+    async with filled(tmp_path) as it:
+        for node in it.cluster.nodes:
+            replace_by_an_empty_copy(it.file(node))
+        await until(lambda: len(it.halts()) == 3)
+        await asyncio.sleep(5)
+
+        with pytest.raises(aegis.Unavailable):
+            await count(it)
 
 
 @in_virtual_time

@@ -77,7 +77,7 @@ async def test_a_full_follower_halts_and_applies_the_command_once_it_has_room(wr
         await db.call(Write("large", LARGE))
         await db.call(Write("small"))
 
-        await until(lambda: "has found a disk full. It resumes by itself" in node.status_report().home.repair)
+        await until(lambda: "as on a full disk. It resumes by itself" in node.status_report().home.repair)
         full_nodes.clear()
         await until(lambda: node.status_report().home.applied_index == node.status_report().home.last_index)
         await db.transfer_leader("n3")

@@ -14,7 +14,7 @@ from tests.support.sqlite_recorded import Pay, accounts, deployment
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
 
-RESUMES = "has found a disk full. It resumes by itself"
+RESUMES = "as on a full disk. It resumes by itself"
 
 
 class Disk:

@@ -365,7 +365,7 @@ async def test_default_is_copied_only_if_it_can_change():
 async def test_read_only_view_of_a_dict_can_be_a_default():
     class Viewing(Votes):
         @aegis.command
-        def tag(self, tags: Mapping[str, list[str]] = MappingProxyType({"tea": []})) -> int:
+        def tag(self, tags: Mapping[str, list[str]] = MappingProxyType({"tea": [], "x": MappingProxyType({})})) -> int:
             tags["tea"].append("new")
             return len(tags["tea"])
 

@@ -129,9 +129,9 @@ async def test_handler_that_fails_is_undone_when_it_was_called_through_super():
     assert Pricing().take(2) == 6
 
 
-@pytest.mark.parametrize("wrap", [lambda cursor: cursor, lambda cursor: (row for row in cursor)])
+@pytest.mark.parametrize("wrap", [lambda cursor: cursor, lambda cursor: map(tuple, cursor)])
 @in_virtual_time
-async def test_handler_that_is_called_through_super_may_return_unread_rows(wrap):
+async def test_handler_that_another_calls_may_return_unread_rows(wrap):
     class Adding(Stock):
         @aegis.command
         def add(self, count: int) -> list[tuple[int]]:
@@ -141,8 +141,13 @@ async def test_handler_that_is_called_through_super_may_return_unread_rows(wrap)
         def add(self, count):
             return super().add(2 * count)
 
+        @aegis.command
+        def add_one(self) -> list[tuple[int]]:
+            return self.add(1)
+
     async with running(Doubling) as (_, db):
         assert await db.machine(Doubling).add(2) == [(4,)]
+        assert await db.machine(Doubling).add_one() == [(2,)]
 
 
 # --- the node's savepoints ---

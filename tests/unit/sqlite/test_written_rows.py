@@ -218,6 +218,7 @@ async def test_write_for_another_key_is_refused_although_a_conflict_skips_it(sha
         for work in (
             "insert or ignore into votes values ('2', 1)",
             "update or ignore votes set name = '2' where name = '1'",
+            f"update or ignore votes set {'rowid' if 'integer' in declared_as else 'name'} = 2 where name = '1'",
             "insert into votes values ('2', 1) on conflict do nothing",
             "insert into votes values ('2', 1) on conflict do update set count = 2 where count is null",
             catch,

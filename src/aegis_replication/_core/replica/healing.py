@@ -2,8 +2,8 @@
 
 A replica whose files have a flaw gives them up before it uses the outcome of the task that has found it. It then
 neither answers nor leads, and fetches a member's state. Its files are kept, so nothing is lost if no voter has a
-better one: it then continues with them. An edit counts from then on. Damage is *tolerated*: it fails only the requests
-that meet it and all copies, and the replica goes on asking for an intact state.
+better one: it then continues with them. An edit counts from then on. Damage is *tolerated*: the replica serves as
+plain SQLite would, makes no copies, and goes on asking for an intact state.
 """
 
 from math import inf
@@ -103,7 +103,8 @@ class Healing:
     @property
     def can_return(self) -> bool:
         """Whether the replica has given up flawed files, with which it could continue."""
-        return self.has_given_up and self._tasks.has_own_state and self._commands.divergence is None
+        has_files = self._tasks.has_own_state and not self.health.is_lost
+        return self.has_given_up and has_files and self._commands.divergence is None
 
     def return_to_files(self) -> None:
         """Continue with the files that were given up, because no voter offers an intact state."""

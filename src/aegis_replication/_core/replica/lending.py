@@ -92,13 +92,16 @@ class Lending:
         """After all connected members have declined: relay the entry, skip it, or return to flawed files."""
         raft, commands, healing = self._raft, self._commands, self._healing
         can_return = healing is not None and healing.can_return
+        voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
         lagging = {node for node, each in declined.items() if each.lacks_entry}
         hopeless = {node for node, each in declined.items() if each.has_no_intact_state}
         hopeless |= lagging & self._replacement.beyond_log
         lacking = sorted(lagging - hopeless)
         can_relay = can_return or (commands.divergence and raft.configurations.oldest_index <= commands.applied)
         is_unanimous = [*declined] == others and all(each.has_never_applied for each in declined.values())
-        if healing and can_return and self._may_return(healing, {*declined}, hopeless, lagging):
+        # Only a leader finds out whom the log can't reach. One that continues with damage has done so.
+        is_settled = raft.leader in declined and declined[raft.leader].tolerates_damage
+        if healing and can_return and (voters <= hopeless or (is_settled and not healing.health.is_edited)):
             self._replacement.beyond_log.clear()
             healing.return_to_files()
         elif lacking and can_relay and raft.leader is None:
@@ -107,18 +110,6 @@ class Lending:
             self._replacement.withdraw(wanted.index)
         elif not others:
             commands.give_up()
-
-    def _may_return(self, healing: Healing, heard: set[NodeId], hopeless: set[NodeId], lagging: set[NodeId]) -> bool:
-        """Return whether a round allows the replica to continue with its flawed files.
-
-        An edit then counts for good, so each voter must be without a better state. Damage gives no wrong answer, and
-        can heal later, so it is enough that a majority can't lend a state now.
-        """
-        raft = self._raft
-        voters = {node for each in raft.configurations.held for node in (*each.voters, *each.outgoing)} - {raft.node}
-        if healing.health.is_edited:
-            return voters <= hopeless
-        return voters & heard <= hopeless | lagging and 2 * len(voters & heard) >= len(voters)
 
     def on_message(self, source: NodeId, message: LendingMessage, now_ms: float, effects: Effects) -> None:
         """Handle a request for this replica's state, a refusal, a lent chunk, or the reply to one."""
@@ -138,6 +129,7 @@ class Lending:
         elif source != flow.lender or not raft.repair.lacks_state:
             return
         elif isinstance(message, InstallSnapshot):
+            self._declined = {}  # or they would count in a round after the next loss of the state
             internal.on_chunk_lent(raft, source, message)
         elif message.entry == self._wanted:
             self._declined[source], self._due_ms = message, -inf
@@ -152,7 +144,8 @@ class Lending:
         else:
             log = self._raft.log
             lacks_entry = commands.status.is_usable and log.committed < wanted.index and not log.has_whole(wanted)
-            answer = StateDeclined(wanted, replacement.has_never_applied(wanted), lacks_entry, is_flawed)
+            tolerates = self._healing is not None and self._healing.is_tolerated
+            answer = StateDeclined(wanted, replacement.has_never_applied(wanted), lacks_entry, is_flawed, tolerates)
             effects.messages.append((source, self._raft.group, answer))
 
 

@@ -34,6 +34,7 @@ from aegis_replication._server.engines.size_samples import sample_sizes
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId
+from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.state_machine._redaction import redactable
 from aegis_replication.state_machine._requests import declares_growth
 from aegis_replication.state_machine._threaded import ThreadedMachine
@@ -85,7 +86,7 @@ def engine_machine(
         adapter.published_range, machine.misplaced = lambda: own.published_range, lambda: adapter.misplaced
     if is_recorded(engine):
         machine.tester = Recorder(RecordingAdapter(engine, own), own, machine)
-        machine.health = cast(RecordingEngine, engine)._aegis_health
+        machine.health = adapter.health
         machine.adopter = cast(RecordingEngine, engine)._aegis_adopter
     elif isinstance(engine, DryRunFirst):
         machine.tester = DryRunner(DryRunAdapter(engine), own, machine)
@@ -111,6 +112,7 @@ class EngineAdapter:
         self.checkpoints = EngineCheckpoints(
             engine, self._directories, space or CopySpace(), reserves_room=reserves_room
         )
+        self.health = cast(RecordingEngine, engine)._aegis_health if is_recorded(engine) else FileHealth()
         self._sessions: dict[bytes, bytes] = {}
         self._is_open = self._is_in_transaction = False
         self._committed: LogIndex = 0  # the last entry that this adapter has committed
@@ -149,7 +151,7 @@ class EngineAdapter:
             position, self._sessions = metadata.load(self._transactional)
         except metadata.NotStored as error:
             if is_recorded(self.engine):  # SQLite takes a lost file, or one of no bytes, for an empty database
-                self.machine.health.note_damage("its engine's file has lost its contents")
+                self.health.note_damage("its engine's file has lost its contents")
             raise StorageError(
                 f"{self._directories.live} has no metadata: if files were lost, move that directory away, so that the "
                 f"node fetches the state from its peers, or restore a backup; otherwise, {error}"
@@ -211,7 +213,7 @@ class EngineAdapter:
     @guarded
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the engine's digest of the part at which `walk` starts as the only piece, and note where it ends."""
-        self.machine.health.inspect()
+        self.health.inspect()
         after = [msgspec.msgpack.decode(self.machine.walk.start)] if self.machine.walk.start else []
         found: Any = self.engine.digest(*after)
         digest, position = found if isinstance(found, tuple) and len(found) == 2 else (found, None)
@@ -246,8 +248,8 @@ class EngineAdapter:
         if self._directories.keeps_replaced and self._is_open and not self._is_in_transaction:
             self._write_out()
         self.close()
-        self._directories.keeps_replaced |= bool(self.machine.health.flaw)
-        self.machine.health.forget()
+        self._directories.keeps_replaced |= bool(self.health.flaw)
+        self.health.forget()
         if self._transactional is not None:
             self._open(draft)
             metadata.replace(self._transactional, position, rows)

@@ -47,7 +47,7 @@ class FlawedSubject(DifferingSubject):
 
 
 class _Health(FileHealth):
-    """Checks that an edit counts only for lack of an intact state that the log can bring up to date."""
+    """Checks that a flaw is tolerated only for lack of an intact state that the log can bring up to date."""
 
     def __init__(self, host: Host, subject: FlawedSubject) -> None:
         super().__init__()
@@ -56,12 +56,12 @@ class _Health(FileHealth):
     def accept_edit(self) -> None:
         host, raft = self._host, self._host.replica(GROUP).raft
         host.disk.faults["flaw_tolerated"] += 1
-        if not self.is_edited:
-            return
-        voters = self._subject.flawed.pop(host.node).intersection(raft.configuration.voters)
+        voters = self._subject.flawed.get(host.node, set()).intersection(raft.configuration.voters)
+        if self.is_edited:
+            del self._subject.flawed[host.node]
         if intact := {each for each in voters if self._subject.disks[each].state.index >= raft.log.base.index}:
             detail = f"{host.node} continues with its files, although {min(intact)} has intact ones"
-            raise InvariantBroken("an edit counts only if no voter is intact", detail)
+            raise InvariantBroken("a flaw is tolerated only if no voter is intact", detail)
         super().accept_edit()
 
     def is_lack_of_room(self, error: BaseException) -> bool:
@@ -83,7 +83,8 @@ class _Engine(DifferingEngine):
             """Return the pieces of a snapshot or a backup. Raises StorageError if the files have a flaw."""
             if self._finds_flaw():
                 raise StorageError(_FLAW)
-            return iter(freeze())
+            pieces: Iterator[bytes] = freeze()
+            return pieces
 
         machine.freeze = copy
 
