@@ -107,6 +107,17 @@ async def healed(it, *nodes):
 
 
 @pytest.mark.promise("A damaged file of an `SQLiteEngine`")
+@in_virtual_time
+async def test_damaged_leader_of_two_gives_an_intact_export_and_heals(tmp_path):
+    async with filled(tmp_path, 2) as it:
+        await damage_leader(it, zero_index_page)
+
+        await it.db.export_sqlite(tmp_path / "export.db")
+
+        assert is_intact(tmp_path / "export.db")
+        await healed(it, "n1")
+
+
 @with_and_without_shards
 @pytest.mark.parametrize("is_query", [True, False])
 @in_virtual_time

@@ -34,6 +34,19 @@ class Disk:
 
 
 @pytest.mark.promise("A replica of an `SQLiteEngine` that a full disk has halted")
+@in_virtual_time
+async def test_sole_node_resumes_when_there_is_room():
+    disk = Disk("commit")
+    async with deployment(disk.engine, 1) as it:
+        disk.full.add("n1")
+        paying = asyncio.create_task(it.db.call(Pay("a")))
+        await until(it.halts)
+
+        disk.full.clear()
+
+        assert (await paying)[0] == 1
+
+
 @pytest.mark.parametrize(("size", "shards"), [(1, None), (3, None), (3, 1)])
 @pytest.mark.parametrize("method", ["begin", "commit"])
 @in_virtual_time

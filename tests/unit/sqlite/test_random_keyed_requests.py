@@ -22,7 +22,6 @@ from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa
 
 
 @pytest.mark.parametrize(("seeds", "statements"), [([0], 60), *variants.long((range(1, 6), 200))], ids=["few", "many"])
-@pytest.mark.promise("With `shard_by`, a request with keys uses only")
 @in_virtual_time
 async def test_random_requests_get_no_wrong_answer_and_no_needless_refusal(seeds, statements):
     for seed in seeds:
