@@ -71,6 +71,7 @@ async def test_cluster_exports_all_documented_metrics_with_correct_values(cluste
         "aegis_tls_",
         "aegis_object",
         "aegis_engine_",
+        "aegis_state_kept",
         *(() if MemoryLimit().read() else ("aegis_memory_",)),
     )
     assert served == {name for name in listed if not name.startswith(absent)}

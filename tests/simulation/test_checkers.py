@@ -163,7 +163,7 @@ class NoLog:
     """A stub replica that only reports whether its disk is damaged."""
 
     def __init__(self, *, is_damaged: bool = False) -> None:
-        self.raft = SimpleNamespace(repair=SimpleNamespace(is_needed=is_damaged))
+        self.raft = SimpleNamespace(role="candidate", repair=SimpleNamespace(is_needed=is_damaged))
 
 
 def test_checker_detects_candidate_with_damaged_disk() -> None:
