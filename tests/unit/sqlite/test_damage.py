@@ -277,6 +277,8 @@ async def test_damaged_replica_waits_for_the_intact_one_and_the_status_says_so(t
             problems(it)
         )
 
+        assert all("may differ from that of the other replicas" in each.states_differ for each in statuses(it.cluster))
+
         await it.cluster.start("n3")
         await healed(it, "n1", "n2")
 
