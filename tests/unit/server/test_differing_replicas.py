@@ -14,6 +14,7 @@ from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication.errors import DiskFailed
 from aegis_replication.sqlite._replaying import ReplayingConnection
+from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.storage import snapshots
 from aegis_replication.storage.backup_file import BackupReader
@@ -41,6 +42,12 @@ ROWS = query("select v from t order by rowid")
 @pytest.fixture(autouse=True)
 def _often(monkeypatch):
     compare_often(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def _unnoticed(monkeypatch):
+    """Let `damage` pass for a flipped bit, which only a comparison finds."""
+    monkeypatch.setattr(FileHealth, "note_edit", lambda health, edit: None)
 
 
 def file_of(directory, node):
