@@ -43,7 +43,8 @@ def _draw_procedures(op: Operator) -> Iterator[str]:
         name for name, each in PROCEDURES.items() if each.weight and (name == "join_two" or op.random.random() < 0.7)
     ]
     count = PROCEDURES_BEFORE_ENDING if op.plan.ending else PROCEDURES_PER_RUN
-    for _ in range(PROCEDURES_OF_LARGE_CLUSTER if op.plan.is_large else count):
+    for step in range(PROCEDURES_OF_LARGE_CLUSTER if op.plan.is_large else count):
+        yield from filter(None, op.plan.interludes[step : step + 1])
         if weights := {name: PROCEDURES[name].weight for name in offered if PROCEDURES[name].applies(op)}:
             yield _draw(op, weights)
     if op.plan.ending:

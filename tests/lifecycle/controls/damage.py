@@ -6,7 +6,7 @@ from aegis_replication.sqlite._health import SQLiteHealth
 from aegis_replication.state_machine._file_health import FileHealth
 from tests.lifecycle.controls.control import Control, off
 from tests.lifecycle.plan import ENGINES
-from tests.lifecycle.procedures.damage import HEALS, MAJORITY_ALARM, NO_SPREAD, RESUMES
+from tests.lifecycle.procedures.sqlite_files import HEALS, MAJORITY_ALARM, NO_SPREAD, RESUMES
 
 _PLAN = {"founders": 3, "state_machine": ENGINES[2]}
 _DAMAGE = " ".join(4 * ["damage_files"])

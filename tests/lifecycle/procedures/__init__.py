@@ -2,7 +2,6 @@
 
 # Importing the modules fills the registry.
 from tests.lifecycle.procedures import (  # noqa: F401
-    damage,
     disasters,
     divergence,
     members,
@@ -10,6 +9,7 @@ from tests.lifecycle.procedures import (  # noqa: F401
     second_clusters,
     shards,
     slowness,
+    sqlite_files,
     upkeep,
 )
 from tests.lifecycle.procedures.registry import PROCEDURES

@@ -1,6 +1,7 @@
-"""Damaged or edited files of an SQLite engine, and its full disks: "A damaged SQLite file" in docs/how-to/recovery.md.
+"""Flawed files of an SQLite engine, and its full disks: "Repair a damaged SQLite file" in docs/how-to/recovery.md.
 
 These heal by themselves. The operator only watches, takes copies meanwhile, and deletes the files that were kept.
+The procedures have no weight, because a plan names them.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ HARM = {
 }
 
 
-@procedure(lambda op: op.plan.has_dry_runs and replica_count(op) >= 2, weight=4)
+@procedure(lambda op: op.plan.has_dry_runs and replica_count(op) >= 2, weight=0)
 async def damage_files(op: Operator) -> None:
     """Harm the files of one replica, or of all voters but one. Take an export meanwhile, and perhaps move a shard."""
     canary, nodes = await plant(op, "Let files be damaged")
@@ -111,7 +112,7 @@ async def _require_alarm(db: aegis.Client) -> None:
     raise Unavailable("`aegis status` reports no problem")
 
 
-@procedure(lambda op: op.plan.has_dry_runs, weight=2)
+@procedure(lambda op: op.plan.has_dry_runs, weight=0)
 async def fill_disks(op: Operator) -> None:
     """Let the engines of some members, or of all, find their disks full for a while."""
     op.record.comment("--- Let disks fill up")
