@@ -94,7 +94,10 @@ def _read_copy(path: Path) -> Path | dict[str, bytes]:
             return {row[0].decode("latin-1"): row[1] for rows in BackupKeys(backup) for row in rows}
     if (path / SQLITE_NAME).exists():
         return path / SQLITE_NAME
-    return msgspec.msgpack.decode((path / "state").read_bytes())[0] if (path / "state").exists() else {}
+    try:
+        return msgspec.msgpack.decode((path / "state").read_bytes())[0]
+    except FileNotFoundError, msgspec.DecodeError:  # a plain engine's files aren't flushed, so a power cut tears them
+        return {}
 
 
 def _execute(path: Path, statement: str, *values: object) -> list[Any]:
