@@ -56,9 +56,10 @@ class Canary:
         """Return the value in a node's replica, even if that answers no client."""
         return self.value_in(self._state(node))
 
-    def kept_values(self, node: Node) -> list[bytes | None]:
+    def kept_values(self, node: Node, *, may_be_torn: bool) -> list[bytes | None]:
         """Return the value in each copy that a node keeps of the group, read as the manual says."""
-        return [self.value_in(_read_copy(path)) for path in kept_copies(node, self.group)]
+        copies = kept_copies(node, self.group)
+        return [self.value_in(_read_copy(path, may_be_torn=may_be_torn)) for path in copies]
 
     def _state(self, node: Node) -> Any:
         """Return the store of the keys, the values of an engine, or the file of an SQLite engine."""
@@ -88,15 +89,16 @@ def kept_copies(node: Node, group: int | str = "*") -> list[Path]:
     return sorted(path for place in places for path in node.disk.path.glob(f"{place}/outvoted-{group}-*"))
 
 
-def _read_copy(path: Path) -> Path | dict[str, bytes]:
+def _read_copy(path: Path, *, may_be_torn: bool) -> Path | dict[str, bytes]:
     if path.is_file():
         with BackupReader(str(path)) as backup:
             return {row[0].decode("latin-1"): row[1] for rows in BackupKeys(backup) for row in rows}
     if (path / SQLITE_NAME).exists():
         return path / SQLITE_NAME
+    excused = (FileNotFoundError, msgspec.DecodeError) if may_be_torn else FileNotFoundError
     try:
         return msgspec.msgpack.decode((path / "state").read_bytes())[0]
-    except FileNotFoundError, msgspec.DecodeError:  # a plain engine's files aren't flushed, so a power cut tears them
+    except excused:
         return {}
 
 

@@ -14,6 +14,7 @@ from tests.lifecycle.canary import Canary, kept_copies, wrong_value
 from tests.lifecycle.engines import value_at
 from tests.lifecycle.nodes import Node
 from tests.lifecycle.operator import PATIENCE_SECONDS, Operator
+from tests.lifecycle.plan import ENGINES
 from tests.lifecycle.procedures.registry import procedure
 from tests.lifecycle.processes import Process, now
 from tests.lifecycle.record import Invariant
@@ -165,7 +166,8 @@ async def _inspect_and_delete_copies(
     await op.insist(agreement, partial(require_agreement, op, canary))
     op.rows.damaged = set()
     for node, process in damaged.items():
-        if wrong_value(node) in (values := canary.kept_values(node)):
+        may_be_torn = process.is_dead and op.plan.state_machine == ENGINES[0]  # the plain engine flushes no file
+        if wrong_value(node) in (values := canary.kept_values(node, may_be_torn=may_be_torn)):
             op.record.counts[f"kept copies with the damage{', after a restart' * process.is_dead}"] += 1
         elif not process.is_dead:
             op.record.violate(COPY_KEPT, f"the copies of {node.name} have {values}")
