@@ -114,3 +114,11 @@ bugs.add(
     instead(Healing, "on_offer", lambda healing: None),
     scenario="engine-flaws",
 )
+
+
+@bugs.around(Lending, "on_message", scenario="engine-flaws")
+def refusals_outlast_lent_state(on_message: Any, lending: Lending, *arguments: Any) -> None:
+    """The refusals from before a lent state still count after the next loss of the state."""
+    declined = lending._declined
+    on_message(lending, *arguments)
+    lending._declined = declined
