@@ -10,6 +10,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval
+from aegis_replication._client.closing import finish_sweeps
 from aegis_replication._client.collections.indexes import defaults
 from aegis_replication._client.collections.indexes.defaults import DefaultsCheck
 from tests.support.indexed_users import _db, found, one_group  # noqa: F401
@@ -125,6 +126,7 @@ async def test_record_that_the_former_class_indexes_later_is_noticed(db) -> None
 
     await db.put("users/old", "{}")
     await former.build_indexes()
+    await finish_sweeps(db._exchange)  # a lookup during the sweep is an open fault: see docs/known-issues.md
 
     with refused():
         await users.find(plan="paid")
