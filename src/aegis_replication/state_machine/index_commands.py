@@ -69,6 +69,12 @@ def has_seal(status: bytes | None) -> bool:
     return state == SEALED or (state == MARKED and len(status or b"") > TOKEN_BYTES + 1)
 
 
+def with_seal(status: bytes, seal: bytes) -> bytes:
+    """Return the value of a status key with `seal` in place of its own. One without a seal is returned as it is."""
+    start = TOKEN_BYTES + 1
+    return status[:start] + seal + status[start + len(seal) :] if has_seal(status) else status
+
+
 def overlaps_indexes(prefix: bytes) -> bool:
     """Return whether a collection with `prefix` could contain the keys of indexes."""
     return ROOT.startswith(prefix) or prefix.startswith(ROOT)

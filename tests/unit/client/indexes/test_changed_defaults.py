@@ -1,23 +1,32 @@
 """Lookups after the default of an indexed field has changed: they are right, or raise IndexNotReady."""
 
 import asyncio
-from dataclasses import make_dataclass
+from contextvars import Context
+from dataclasses import make_dataclass, replace
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import attrs
+import msgspec
 import pydantic
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval
 from aegis_replication._client.closing import finish_sweeps
-from aegis_replication._client.collections.indexes import defaults
+from aegis_replication._client.collections.indexes import cleanup, defaults, statuses
 from aegis_replication._client.collections.indexes.defaults import DefaultsCheck
+from aegis_replication._client.collections.indexes.uses import IndexUse
+from aegis_replication._keys.indexes import marks as index_marks
+from aegis_replication.state_machine.index_commands import SEALED, state_of
 from tests.support.indexed_users import _db, found, one_group  # noqa: F401
 
 pytestmark = pytest.mark.long
 
 BY_PLAN = Index("plan")
+SWEEP = cleanup._sweep
 
 
 def users_with(db: Any, default: object, index: Index = BY_PLAN) -> Any:
@@ -126,10 +135,99 @@ async def test_record_that_the_former_class_indexes_later_is_noticed(db) -> None
 
     await db.put("users/old", "{}")
     await former.build_indexes()
-    await finish_sweeps(db._exchange)  # a lookup during the sweep is an open fault: see docs/known-issues.md
+    await finish_sweeps(db._exchange)  # until then, the old entry still gives the right answer
 
     with refused():
         await users.find(plan="paid")
+
+
+async def with_both_entries(db: Any, monkeypatch: pytest.MonkeyPatch, index: Index = BY_PLAN) -> tuple[Any, Any]:
+    """Return collections with the defaults "free" and "paid". The second has passed its check on a leftover entry."""
+    former, users = await built(db, '{"plan": "paid"}', index), users_with(db, "paid", index)
+    monkeypatch.setattr(cleanup, "_sweep", AsyncMock())
+    monkeypatch.setattr(index_marks, "UNSEALED_MS", 0)
+    await db.put("users/old", "{}")
+    await former.build_indexes()
+    await users.build_indexes()
+    assert await found(users, plan="paid") == ["old"]
+    return former, users
+
+
+async def sweep(db: Any, former: Any) -> None:
+    await SWEEP(former._indexes.client, former._indexes.declared[0], 1)
+
+
+async def check(db: Any, former: Any) -> None:
+    await former.check_indexes(repair=True)
+
+
+async def take_by_write(db: Any, former: Any) -> None:
+    await former.put("new", replace(await former.get("old"), plan="paid"))
+    await former.build_indexes()
+
+
+async def take_by_repair(db: Any, former: Any) -> None:
+    await db.put("users/new", '{"plan": "paid"}')
+    await former.build_indexes()
+
+
+@pytest.mark.parametrize(
+    ("remove", "unique"), [(sweep, False), (check, False), (take_by_write, True), (take_by_repair, True)]
+)
+async def test_loss_of_an_entry_that_a_check_has_counted_is_noticed(db, monkeypatch, remove, unique) -> None:
+    former, users = await with_both_entries(db, monkeypatch, Index("plan", unique=unique))
+
+    await remove(db, former)
+
+    with refused():
+        await users.find(plan="paid")
+    assert await found(former, plan="free") == ["old"]
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+async def test_transaction_notices_the_loss_of_an_entry_after_its_check(db, monkeypatch, is_sealed) -> None:
+    former, users = await with_both_entries(db, monkeypatch)
+    if not is_sealed:
+        monkeypatch.setattr(statuses, "repair_in_background", lambda *_: None)
+        await db.put("users/other", '{"plan": "gold"}')
+    require = IndexUse.require_defaults
+
+    async def require_and_sweep(*given: Any) -> None:
+        await require(*given)
+        await asyncio.create_task(sweep(db, former), context=Context())
+
+    monkeypatch.setattr(IndexUse, "require_defaults", require_and_sweep)
+    with refused():
+        await db.transact(lambda tx: users.within(tx).count(plan="paid"))
+
+
+async def test_cleanup_that_withdraws_defaults_leaves_the_index_sealed(db, monkeypatch, scans) -> None:
+    former, _ = await with_both_entries(db, monkeypatch)
+    scans.clear()
+
+    await sweep(db, former)
+
+    assert {state_of(each.value) for each in await db.get_many(former._indexes.declared[0].status_keys)} == {SEALED}
+    assert (await found(former, plan="free"), scans) == (["old"], [])
+
+
+@one_group
+@pytest.mark.parametrize(("record", "is_withdrawn"), [({}, True), ({"plan": "gold"}, False)])
+async def test_cleanup_with_a_codec_withdraws_only_if_the_record_has_the_default(db, record, is_withdrawn) -> None:
+    kind = make_dataclass("User", [("plan", str, "free")])
+    codec = SimpleNamespace(encode=msgspec.msgpack.encode, decode=partial(msgspec.msgpack.decode, type=kind))
+    await (users := db.collection("users/", kind, codec=codec, indexes=[BY_PLAN])).build_indexes()
+    await users.put("old", kind("paid"))
+    await db.put("users/old", codec.encode(record))
+    with patch.object(cleanup, "_sweep", AsyncMock()):
+        await users.build_indexes()
+        await finish_sweeps(db._exchange)
+    before = await db.get(key := users._indexes.declared[0].status_keys[0])
+
+    await sweep(db, users)
+
+    assert ((await db.get(key)).version != before.version) == is_withdrawn
+    assert (await users.check_indexes()).stale == 0
 
 
 async def test_reader_of_an_unrecorded_index_finds_marked_records_after_one_check(tmp_path, scans) -> None:
@@ -285,6 +383,7 @@ async def test_call_does_not_trust_a_running_check_from_before_a_repair(db, monk
     await has_scanned.wait()
     await db.put("users/old", "{}")
     await former.build_indexes()
+    await finish_sweeps(db._exchange)
 
     with refused():
         await db.transact(lambda tx: users.within(tx).count(plan="paid"))

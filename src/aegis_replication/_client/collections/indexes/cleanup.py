@@ -23,6 +23,7 @@ from aegis_replication._client.closing import SWEEPS, Sweeps
 from aegis_replication._client.closing import finish_sweeps as finish_sweeps
 from aegis_replication._client.collections.indexes.doubts import has_fallback
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.recorded_defaults import withdraw_for_stale
 from aegis_replication._client.collections.indexes.sources import IndexClient, Keys, LiveReads
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.transactions.attempt import Found
@@ -85,8 +86,10 @@ async def confirm_stale(
     async def confirm(tx: Transaction) -> int:
         """Read the entries and their records again."""
         stale = await find(tx, index, [entry for entry in await tx.get_many(suspects) if entry])
-        for key in stale if remove else ():
-            await tx.delete(key)
+        if remove:
+            await withdraw_for_stale(tx, index, await tx.get_many(stale))
+            for key in stale:
+                await tx.delete(key)
         return len(stale)
 
     try:

@@ -1,7 +1,8 @@
 """The check that an index lists the records that lack an indexed field under this class's default.
 
 `defaults_key` lists the defaults for which that holds. A client that doesn't find its own there reads the records, and
-adds them. Whatever indexes such a record withdraws all others, and a running client notices that by the new status.
+adds them. Whatever indexes such a record, or takes an entry from it, withdraws all others. A running client notices
+that by the new status.
 
 A class that stores such records *claims* the key instead, once for all of its writes, which are conditional on that.
 Another class revokes the claim before it reads the records, so the next such write must claim again, with a new status.
@@ -18,11 +19,11 @@ from aegis_replication._client.collections.indexes.cleanup import finish_later, 
 from aegis_replication._client.collections.indexes.doubts import may_take_default, takes_factory
 from aegis_replication._client.collections.indexes.findings import examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes.recorded_defaults import CHECKED, is_claim, is_claim_of, recorded_in
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads, Source
 from aegis_replication._client.indexed_ranges import KnownDefaults
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import DiskFull, IndexNotReady, PermissionDenied
 from aegis_replication.state_machine.commands import Condition, KeyValue, Put
 from aegis_replication.state_machine.index_commands import TOKEN_BYTES, has_seal
@@ -30,8 +31,6 @@ from aegis_replication.state_machine.message import contains
 
 STEP_RECORDS: Final = 1_000
 RECORDED_MAX: Final = 8
-
-_CHECKED, _UNCHECKED = b"!", b"?"  # before the defaults of a claim: whether the index is complete for them
 
 
 class DefaultsCheck:
@@ -81,7 +80,7 @@ class DefaultsCheck:
         if view in known.views:
             return
         stored = await view.get(index.defaults_key)
-        if index.defaults not in _recorded(stored) and not self._has_checked_before(view, _stamp(status, stored)):
+        if index.defaults not in recorded_in(stored) and not self._has_checked_before(view, _stamp(status, stored)):
             current = await self._reads.get_many([index.status_keys[0], index.defaults_key])
             if current[0] and _stamp(current[0].value, current[1]) == _stamp(status, stored):
                 await self.require(status, None)  # this spares later snapshots their scans, if the user may write
@@ -108,7 +107,7 @@ class DefaultsCheck:
             start, end = index.records
             if known.refused is not None:  # so that a refused program doesn't read all records for each call
                 await self._require_listed(self._reads, await self._reads.get_many([known.refused]))
-            if stored and _is_claim(stored) and not is_claim_of(index, stored):
+            if stored and is_claim(stored) and not is_claim_of(index, stored):
                 stored = await self._revoke(stored)
             total, done = await self._reads.count(start=start, end=end), 0
             end = await self._reads.end_of_keys(start=start, end=end)  # ascending keys could outrun the check
@@ -121,7 +120,7 @@ class DefaultsCheck:
         elif known.marked:  # a repair by another class may have cleared their marks
             await self._require_listed(self._reads, await self._reads.get_many(known.marked))
         known.status, known.refused, known.marked = status.value, None, [*self._marked]
-        if index.defaults not in (recorded := _recorded(stored)) and not known.marked:
+        if index.defaults not in (recorded := recorded_in(stored)) and not known.marked:
             record = partial(self._record, [*recorded, index.defaults][-RECORDED_MAX:], status.value, stored)
             if records_later:  # a lookup must not wait for a write
                 finish_later(self._client, index.defaults_key, record)
@@ -131,14 +130,14 @@ class DefaultsCheck:
 
     def _passes(self, status: bytes, stored: KeyValue | None) -> bool:
         """Return whether any client has recorded these defaults in `stored`, or this one has checked them since."""
-        return self._index.defaults in _recorded(stored) or self.known.checked == _stamp(status, stored)
+        return self._index.defaults in recorded_in(stored) or self.known.checked == _stamp(status, stored)
 
     async def _revoke(self, claim: KeyValue) -> KeyValue | None:
         """End another class's claim, and return the new item of `defaults_key`. Raises IndexNotReady if that fails."""
-        key, value = claim.key, b" ".join(_recorded(claim))
+        key, value = claim.key, b" ".join(recorded_in(claim))
         with suppress(PermissionDenied, DiskFull):
             await self._registry.write([Put(key, value)], [Condition(key, None, claim.version)])
-        if (stored := await self._reads.get(key)) and _is_claim(stored):
+        if (stored := await self._reads.get(key)) and is_claim(stored):
             raise IndexNotReady(
                 f"{self._index} may list records under another program's default of a field that they lack: once all "
                 "programs have the same default, call check_indexes(repair=True) as a user who may write"
@@ -207,40 +206,9 @@ class DefaultsCheck:
             await self._registry.write([Put(index.defaults_key, b" ".join(recorded))], unchanged)
 
 
-async def withdraw_other_defaults(tx: Transaction, index: StoredIndex, *, keeps_own: bool) -> bool:
-    """Record that `tx` lists records under the defaults of this class. Return whether that has withdrawn any."""
-    stored = await tx.get(index.defaults_key)
-    recorded = _recorded(stored)
-    if not keeps_own:
-        await tx.put(index.defaults_key, b"")
-    elif not is_claim_of(index, stored):  # the new version ends the checks of other classes
-        await tx.put(index.defaults_key, index.defaults if index.defaults in recorded else claim_of(index, stored))
-    return not keeps_own or recorded != [index.defaults]
-
-
-def claim_of(index: StoredIndex, stored: KeyValue | None) -> bytes:
-    """Return the value with which this class claims `defaults_key`, which holds `stored`."""
-    return (_CHECKED if index.defaults in _recorded(stored) else _UNCHECKED) + index.defaults
-
-
-def is_claim_of(index: StoredIndex, stored: KeyValue | None) -> bool:
-    """Return whether `stored` is a claim of this class."""
-    return stored is not None and stored.value == claim_of(index, stored)
-
-
 def presumed_claim(client: IndexClient, index: StoredIndex) -> Condition:
     """Return the condition that this class still has its claim."""
-    return Condition(index.defaults_key, DefaultsCheck(client, index).known.claim or _CHECKED + index.defaults)
-
-
-def _is_claim(stored: KeyValue) -> bool:
-    """Return whether the value of `defaults_key` is a claim of any class."""
-    return stored.value.startswith((_CHECKED, _UNCHECKED))
-
-
-def _recorded(stored: KeyValue | None) -> list[bytes]:
-    """Return the defaults that the value of `defaults_key` lists."""
-    return [] if stored is None or stored.value.startswith(_UNCHECKED) else stored.value.removeprefix(_CHECKED).split()
+    return Condition(index.defaults_key, DefaultsCheck(client, index).known.claim or CHECKED + index.defaults)
 
 
 def _stamp(status: bytes, stored: KeyValue | None) -> tuple[bytes, int]:

@@ -51,6 +51,14 @@ def may_take_default(index: StoredIndex, data: bytes) -> bool:
     return any(field.defaults and not field.is_in(parsed) for field in index.fields)
 
 
+def may_need_other_entry(index: StoredIndex, stored: KeyValue | None) -> bool:
+    """Return whether a class with other defaults may list a record under another entry than this class does."""
+    if not (stored and index.defaults and may_take_default(index, stored.value)):
+        return False
+    entry = index.entry_if_valid(stored)  # which can show that a codec has stored the field
+    return entry is None or index.may_hold_defaults((entry, entry + b"\0"))
+
+
 def takes_factory(index: StoredIndex, stored: KeyValue) -> bool:
     """Return whether a record gets an indexed value from a factory. Any read may give another, so no entry lists it."""
     if not (index.has_factory and (entry := index.entry_if_valid(stored))):

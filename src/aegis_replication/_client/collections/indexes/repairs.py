@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._client.collections.indexes.defaults import withdraw_other_defaults
 from aegis_replication._client.collections.indexes.doubts import (
     has_fallback,
     may_be_record,
@@ -13,6 +12,7 @@ from aegis_replication._client.collections.indexes.doubts import (
 )
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes.recorded_defaults import withdraw_for_stale, withdraw_other_defaults
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.transactions.transaction import Transaction
@@ -147,6 +147,9 @@ class Repair:
         found = await examine(tx, index, records, self._lacking, are_marked=are_marked)
         if self._is_dry:
             return found
+        held = await tx.get_many([*found.missing.values()])
+        replaced = [each for key, each in zip(found.missing, held, strict=True) if each and index.owner_of(each) != key]
+        await withdraw_for_stale(tx, index, replaced)
         for key, entry in found.missing.items():
             await tx.put(entry, index.value_of(key))
         kept = {*found.duplicates, *found.invalid}
