@@ -230,6 +230,19 @@ async def test_cleanup_with_a_codec_withdraws_only_if_the_record_has_the_default
     assert (await users.check_indexes()).stale == 0
 
 
+@one_group
+async def test_cleanup_without_room_removes_the_entries_that_no_class_needs(db, monkeypatch) -> None:
+    former, users = await with_both_entries(db, monkeypatch)
+    await former.put("gone", replace(await former.get("old"), plan="gold"))
+    await db.delete("users/gone")
+    monkeypatch.setattr(cleanup, "make_others_check", AsyncMock(side_effect=aegis.DiskFull("no room")))
+
+    assert (await former.check_indexes(repair=True)).stale == 2
+
+    assert (await former.check_indexes()).stale == 1
+    assert await found(users, plan="paid") == ["old"]
+
+
 async def test_reader_of_an_unrecorded_index_finds_marked_records_after_one_check(tmp_path, scans) -> None:
     async with aegis.open(tmp_path / "data") as db:
         await built(db, is_recorded=False)

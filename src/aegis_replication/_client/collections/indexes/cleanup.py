@@ -11,6 +11,7 @@ So does each `build_indexes()`, for the collections that get neither.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import ceil
@@ -23,12 +24,12 @@ from aegis_replication._client.closing import SWEEPS, Sweeps
 from aegis_replication._client.closing import finish_sweeps as finish_sweeps
 from aegis_replication._client.collections.indexes.doubts import has_fallback
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.recorded_defaults import withdraw_for_stale
+from aegis_replication._client.collections.indexes.recorded_defaults import make_others_check, needed_by_others
 from aegis_replication._client.collections.indexes.sources import IndexClient, Keys, LiveReads
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
+from aegis_replication.errors import AegisError, DiskFull, LimitExceeded, PermissionDenied
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CompareAndSet, Increment, KeyValue, prefix_end
 
 STEP_ENTRIES: Final = 500
@@ -83,17 +84,21 @@ async def confirm_stale(
 ) -> int:
     """Return how many of the entries `suspects` are stale at one moment, and optionally remove those."""
 
-    async def confirm(tx: Transaction) -> int:
-        """Read the entries and their records again."""
+    async def confirm(tx: Transaction, *, has_room: bool = True) -> int:
+        """Read the entries and their records again. Without room, leave those whose removal needs a write."""
         stale = await find(tx, index, [entry for entry in await tx.get_many(suspects) if entry])
         if remove:
-            await withdraw_for_stale(tx, index, await tx.get_many(stale))
+            if (needed := await needed_by_others(tx, index, await tx.get_many(stale))) and has_room:
+                await make_others_check(tx, index)
             for key in stale:
-                await tx.delete(key)
+                if has_room or key not in needed:
+                    await tx.delete(key)
         return len(stale)
 
     try:
-        return await client.transactions.transact(confirm) if suspects else 0
+        with suppress(DiskFull):
+            return await client.transactions.transact(confirm) if suspects else 0
+        return await client.transactions.transact(partial(confirm, has_room=False))
     except LimitExceeded:
         if not (half := len(suspects) // 2):
             raise

@@ -26,18 +26,20 @@ async def withdraw_other_defaults(tx: Transaction, index: StoredIndex, *, keeps_
     return not keeps_own or recorded != [index.defaults]
 
 
-async def withdraw_for_stale(tx: Transaction, index: StoredIndex, entries: Iterable[KeyValue | None]) -> None:
-    """Make other classes check again if they may count on one of the stale `entries`, which `tx` removes or replaces.
+async def needed_by_others(tx: Transaction, index: StoredIndex, stale: Iterable[KeyValue | None]) -> set[bytes]:
+    """Return the keys of the `stale` entries that may be the right ones for a class with other defaults."""
+    entries = [each for each in stale if each]
+    owners = await tx.get_many([index.owner_of(each) for each in entries])
+    return {entry.key for entry, owner in zip(entries, owners, strict=True) if may_need_other_entry(index, owner)}
 
-    An entry that is stale for this class can be the right one for a class with another default.
-    """
-    owners = await tx.get_many([index.owner_of(each) for each in entries if each])
-    if any(may_need_other_entry(index, each) for each in owners):
-        is_recorded = index.defaults in recorded_in(await tx.get(index.defaults_key))
-        await withdraw_other_defaults(tx, index, keeps_own=is_recorded)  # a claim would stop read-only programs
-        seal = token_bytes(TOKEN_BYTES)
-        for status in filter(None, await tx.get_many(index.status_keys)):
-            await tx.put(status.key, with_seal(status.value, seal))  # even without a seal, commits see the new version
+
+async def make_others_check(tx: Transaction, index: StoredIndex) -> None:
+    """Withdraw the other classes' defaults, and change the status, because `tx` takes an entry that they may need."""
+    is_recorded = index.defaults in recorded_in(await tx.get(index.defaults_key))
+    await withdraw_other_defaults(tx, index, keeps_own=is_recorded)  # a claim would stop read-only programs
+    seal = token_bytes(TOKEN_BYTES)
+    for status in filter(None, await tx.get_many(index.status_keys)):
+        await tx.put(status.key, with_seal(status.value, seal))  # even without a seal, commits see the new version
 
 
 def claim_of(index: StoredIndex, stored: KeyValue | None) -> bytes:

@@ -12,7 +12,11 @@ from aegis_replication._client.collections.indexes.doubts import (
 )
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.recorded_defaults import withdraw_for_stale, withdraw_other_defaults
+from aegis_replication._client.collections.indexes.recorded_defaults import (
+    make_others_check,
+    needed_by_others,
+    withdraw_other_defaults,
+)
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.transactions.transaction import Transaction
@@ -149,7 +153,8 @@ class Repair:
             return found
         held = await tx.get_many([*found.missing.values()])
         replaced = [each for key, each in zip(found.missing, held, strict=True) if each and index.owner_of(each) != key]
-        await withdraw_for_stale(tx, index, replaced)
+        if await needed_by_others(tx, index, replaced):
+            await make_others_check(tx, index)
         for key, entry in found.missing.items():
             await tx.put(entry, index.value_of(key))
         kept = {*found.duplicates, *found.invalid}
