@@ -237,7 +237,9 @@ async def test_cleanup_without_room_removes_the_entries_that_no_class_needs(db, 
     await db.delete("users/gone")
     monkeypatch.setattr(cleanup, "make_others_check", AsyncMock(side_effect=aegis.DiskFull("no room")))
 
-    assert (await former.check_indexes(repair=True)).stale == 2
+    assert (await former.check_indexes()).stale == 2
+    with pytest.raises(aegis.DiskFull):
+        await former.check_indexes(repair=True)
 
     assert (await former.check_indexes()).stale == 1
     assert await found(users, plan="paid") == ["old"]

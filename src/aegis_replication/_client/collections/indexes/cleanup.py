@@ -11,7 +11,6 @@ So does each `build_indexes()`, for the collections that get neither.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import ceil
@@ -96,9 +95,10 @@ async def confirm_stale(
         return len(stale)
 
     try:
-        with suppress(DiskFull):
-            return await client.transactions.transact(confirm) if suspects else 0
-        return await client.transactions.transact(partial(confirm, has_room=False))
+        return await client.transactions.transact(confirm) if suspects else 0
+    except DiskFull:
+        await client.transactions.transact(partial(confirm, has_room=False))
+        raise
     except LimitExceeded:
         if not (half := len(suspects) // 2):
             raise
