@@ -9,10 +9,13 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.divergence import Diverged
+from aegis_replication._core.consensus.messages import StateAsked, StateDeclined
 from aegis_replication._core.replica import snapshot_flow
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication.errors import DiskFailed
+from aegis_replication.log import NOTHING
 from aegis_replication.sqlite._replaying import ReplayingConnection
 from aegis_replication.state_machine._file_health import FileHealth
 from aegis_replication.state_machine.commands import Put
@@ -471,3 +474,20 @@ async def test_an_entry_that_a_member_may_have_applied_and_lost_is_not_skipped(t
         assert not call.done()
         assert any("skipped_entries" in each.repair for each in statuses(cluster))
         call.cancel()
+
+
+@in_virtual_time
+async def test_a_member_that_has_applied_nothing_since_its_start_sends_no_state(tmp_path):
+    async with aegis.LocalCluster(3, directory=tmp_path) as cluster:
+        await cluster.client().put("key", "value")
+        for node in [*cluster.nodes]:
+            await cluster.kill(node)
+        await cluster.start("n1")
+        replica, effects = cluster.nodes["n1"].replica(), Effects()
+        assert replica.applied == 0
+
+        replica._lending.on_message("n2", StateAsked(NOTHING), replica.now_ms, effects)
+        replica.snapshot_flow._begin_transfer("n3", replica.now_ms, effects)
+
+        assert [(target, type(message)) for target, _, message in effects.messages] == [("n2", StateDeclined)]
+        assert effects.snapshot_requests == []

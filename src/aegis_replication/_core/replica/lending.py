@@ -139,7 +139,7 @@ class Lending:
         commands, replacement = self._commands, self._replacement
         is_flawed = self._healing is not None and self._healing.has_no_intact_state
         may_lend = commands.status.is_usable and replacement.verdict is None and not (is_flawed or self._raft.is_leader)
-        if may_lend and commands.applied >= wanted.index:
+        if may_lend and commands.applied >= max(wanted.index, 1):
             self._flow.lend(source, wanted.index, now_ms, effects)
         else:
             log = self._raft.log
