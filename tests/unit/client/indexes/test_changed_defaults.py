@@ -245,6 +245,17 @@ async def test_cleanup_without_room_removes_the_entries_that_no_class_needs(db, 
     assert await found(users, plan="paid") == ["old"]
 
 
+@one_group
+async def test_cleanup_by_an_unrecorded_class_leaves_no_claim(db, monkeypatch) -> None:
+    former, users = await with_both_entries(db, monkeypatch)
+    index = users._indexes.declared[0]
+    await db.put(index.defaults_key, index.defaults)
+
+    await sweep(db, former)
+
+    assert (await db.get(index.defaults_key)).value == b""
+
+
 async def test_reader_of_an_unrecorded_index_finds_marked_records_after_one_check(tmp_path, scans) -> None:
     async with aegis.open(tmp_path / "data") as db:
         await built(db, is_recorded=False)
