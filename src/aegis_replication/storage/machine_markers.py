@@ -9,7 +9,7 @@ KIND_NAME: Final = "kind"
 """The file that names the machine. It also marks a node that holds no shard at the moment."""
 
 ENGINE_NAME: Final = "engine"  # an empty file, which says that the machine is a StorageEngine
-RECORDED_NAME: Final = "recorded"  # an empty file, which says that an SQLiteEngine records in every entry format
+RECORDED_NAME: Final = "recorded"  # an empty file, which says that the engine is an SQLiteEngine
 DURABLE_NAME: Final = "durable"  # an empty file, which says that the machine continues from its files at a start
 
 
