@@ -9,8 +9,8 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import NOTHING, Entry, EntryId, Kind, ReplicatedLog, make_entry
 
 
-def entry(term: int, index: int) -> Entry:
-    return make_entry(1, term, index, Kind.COMMANDS, b"")
+def entry(term: int, index: int, *, group: int = 1) -> Entry:
+    return make_entry(group, term, index, Kind.COMMANDS, b"")
 
 
 MISTAKES: list[tuple[Callable[[ReplicatedLog], object], str]] = [
@@ -35,6 +35,23 @@ MISTAKES: list[tuple[Callable[[ReplicatedLog], object], str]] = [
     (lambda log: log.compact(4), "compact at most to 3"),
     (lambda log: log.reset(EntryId(2, 3), 0), "isn't ahead of committed entry 3"),
     (lambda log: ReplicatedLog(1, NOTHING, [entry(1, 2)]), "entry 1:2 can't follow 0:0"),
+    (lambda log: log.adopt(log.last, [entry(2, 5), entry(2, 6, group=7)]), "entry 2:6 belongs to group 7"),
+    (lambda log: ReplicatedLog(2, NOTHING, [entry(1, 1)]), "belongs to group 1: give entries of group 2"),
+    (lambda log: ReplicatedLog("orders"), "group = 'orders': give a whole number"),
+    (lambda log: ReplicatedLog(-1), "give a number from 0"),
+    (lambda log: ReplicatedLog(1, base_stamp=None), "base_stamp = None"),
+    (lambda log: log.reset(EntryId(2, 9.0), 0), "index = 9.0"),
+    (lambda log: log.reset(EntryId(2, 9), "now"), "stamp = 'now'"),
+    (lambda log: log.append_new(2, Kind.COMMANDS, b"", stamp="now"), "stamp = 'now'"),
+    (lambda log: log.stamp_at(1.0), "index = 1.0"),
+    (lambda log: log.since(2, bytes_max=None), "bytes_max = None"),
+    (lambda log: log.since(2, bytes_max=1, commands_max="1"), "commands_max = '1'"),
+    (lambda log: log.matches((2, 3)), "give EntryId"),
+    (lambda log: log.has_whole(3), "give EntryId"),
+    (lambda log: log.last_at_most(3, "2"), "term = '2'"),
+    (lambda log: log.take_unwritten("1"), "number = '1'"),
+    (lambda log: log.on_written(None), "number = None"),
+    (lambda log: log.repair(b"frame"), "is not an Entry"),
 ]
 
 
