@@ -34,6 +34,13 @@ class PacketBuffer:
         """
         rest = self.partial_packet
         if rest:
+            if len(rest) >= LENGTH.size and 0 < (missing := self._needed_bytes - len(rest)) <= len(data):
+                # Appending all of `data` first would copy a large packet twice more.
+                view = memoryview(data)
+                completed = b"".join((memoryview(rest)[LENGTH.size :], view[:missing]))
+                packets, used = split_packets(view[missing:], limit)
+                self._keep(view[missing + used :])
+                return [completed, *packets]
             rest += data
             if len(rest) < self._needed_bytes:
                 return []
@@ -41,8 +48,11 @@ class PacketBuffer:
             return [data[LENGTH.size :]]  # most reads bring exactly one packet
         received = rest or data
         packets, used = split_packets(received, limit)
-        if not rest and used == len(data):
-            return packets
-        self.partial_packet = rest = bytearray(memoryview(received)[used:])
-        self._needed_bytes = LENGTH.size + LENGTH.unpack_from(rest)[0] if len(rest) >= LENGTH.size else LENGTH.size
+        if rest or used < len(data):
+            self._keep(memoryview(received)[used:])
         return packets
+
+    def _keep(self, start: memoryview) -> None:
+        """Store the `start` of the next packet, whose length has been checked if it is complete."""
+        self.partial_packet = rest = bytearray(start)
+        self._needed_bytes = LENGTH.size + LENGTH.unpack_from(rest)[0] if len(rest) >= LENGTH.size else LENGTH.size
