@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-ON_BOTH_LOOPS = {"test_transport_contract.py"}  # the others don't touch sockets
+ON_BOTH_LOOPS = {"test_messenger_contract.py", "test_transport_contract.py"}  # the others don't touch sockets
 
 
 @pytest.hookimpl(optionalhook=True)  # older pytest-asyncio has no such hook: then on asyncio's loop alone

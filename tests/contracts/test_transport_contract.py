@@ -29,7 +29,7 @@ from aegis_replication._core.protocol.wire import (
     encode_reply,
     encode_request,
 )
-from aegis_replication.errors import LimitExceeded, Refused
+from aegis_replication.errors import InvalidArgument, LimitExceeded, Refused
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection, connect_tcp
 from aegis_replication.transport.grpc.ports import GrpcClientPort, GrpcPeerTransport
@@ -263,6 +263,35 @@ async def test_a_packet_above_the_limit_is_dropped_and_the_next_one_arrives(worl
 
     assert heard.bodies(APPEND) == [b"small"]
     assert heard_by_first.down == []
+
+
+async def test_packets_of_a_programs_own_kinds_arrive(world: World) -> None:
+    first, _, _, heard = await world.pair()
+    sent = [(128, b""), (200, bytes(10_000)), (254, bytes(LIMITS.packet_bytes - 5))]
+
+    for kind, body in sent:
+        first.send("n2", packet(kind, body), bulk=True)
+    await until(lambda: len(heard.packets) == len(sent), "arrived")
+
+    assert heard.packets == [("n1", kind, body) for kind, body in sent]
+
+
+async def test_packet_that_a_peer_cannot_take_is_refused_by_send(world: World) -> None:
+    first, _ = await world.start("n1", ["n1"])
+    mistakes: list[tuple[Any, str]] = [
+        (b"hello world", "not a packet"),
+        (bytes(4), "not a packet"),
+        ("text", "not a packet"),
+        (bytearray(packet(200, b"may change")), "not a packet"),
+        (packet(99, b""), "kind 99 is reserved"),
+        (packet(200, bytes(LIMITS.packet_bytes - 4)), "1,500,001 bytes, the limit is 1,500,000"),
+    ]
+
+    for mistake, message in mistakes:
+        with pytest.raises(InvalidArgument, match=message):
+            first.send("n2", mistake, bulk=False)
+        with pytest.raises(InvalidArgument, match=message):
+            first.send_all("n2", [(mistake, False)])
 
 
 async def test_packets_from_unlisted_node_are_not_delivered(world: World) -> None:

@@ -1,5 +1,6 @@
 """Transports for peer and client traffic: in-memory, TCP and gRPC.
 
+A `Messenger` carries a program's own messages over any of them.
 Each transport has a class for peers and one for clients, which implement `PeerTransport` and `ClientPort`.
 Names are imported at their first use, and only those of gRPC need the extra "grpc".
 """
@@ -8,6 +9,7 @@ from importlib import import_module
 from typing import Any
 
 _MODULE_BY_EXPORT = {
+    "Messenger": "transport.messenger",
     "PeerTransport": "transport.base",
     "PeerHandler": "transport.base",
     "ClientPort": "transport.base",

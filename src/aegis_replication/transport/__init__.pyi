@@ -12,6 +12,7 @@ from aegis_replication.transport.grpc.ports import GrpcPeerTransport as GrpcPeer
 from aegis_replication.transport.memory import MemoryNetwork as MemoryNetwork
 from aegis_replication.transport.memory import MemoryPeerTransport as MemoryPeerTransport
 from aegis_replication.transport.memory_clients import MemoryClientPort as MemoryClientPort
+from aegis_replication.transport.messenger import Messenger as Messenger
 from aegis_replication.transport.peer_arguments import peer_hello as peer_hello
 from aegis_replication.transport.tcp_clients import TcpClientPort as TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport as TcpPeerTransport

@@ -13,6 +13,9 @@ from aegis_replication.errors import InvalidArgument, LimitExceeded
 DELIVERED_KINDS: Final = MESSAGE_KINDS | OWN_KINDS
 """The kinds of packets that a transport takes from a sender, and gives to a handler."""
 
+MESSENGERS_OF: Final = "messengers of "
+"""The start of a Messenger's cluster name in its handshake, so that it never connects to a Raft node."""
+
 
 def peer_hello(node_id: int | str, *, cluster: str = "aegis") -> Hello:
     """Return the handshake with which a peer transport introduces its node: the argument `own` of its constructor.
