@@ -1,5 +1,6 @@
 """Run the examples about clients and ports, and check the last line that each prints."""
 
+import asyncio
 import runpy
 import subprocess
 import sys
@@ -57,3 +58,14 @@ def test_raft_host_keeps_its_state_through_a_snapshot_a_new_member_and_a_restart
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("d got a snapshot: one")
     assert lines[-4:] == ["voters after a restart: b c d", *(f"{name} has: one two three four" for name in "bcd")]
+
+
+@pytest.mark.parametrize("transport", ["memory", "tcp", pytest.param("grpc", marks=pytest.mark.linux)])
+def test_sloppy_quorums_hand_off_hints_and_merge_siblings(transport: str, capsys) -> None:
+    asyncio.run(runpy.run_path(str(ROOT / "examples" / "sloppy_quorums.py"))["main"](transport))
+
+    assert [line.partition(": ")[2] for line in capsys.readouterr().out.splitlines()[-3:]] == [
+        "['tea']",
+        "['tea, eggs', 'tea, milk']; hints left: 0",
+        "['eggs, milk, tea']",
+    ]
