@@ -19,7 +19,7 @@ from aegis_replication import sync
 FENCE = re.compile(r"^```(?P<label>[^\n`]*)\n(?P<text>.*?)^```[ ]*$", flags=re.MULTILINE | re.DOTALL)
 ASYNC_ONLY = re.compile(
     r"\b(asyncio|aegis_cluster|fastapi|aiohttp|asyncpg|asynccontextmanager|aclosing|aclose|Async[A-Z]\w+"
-    r"|Cluster|RaftNode|TransactionCoordinator|TwoPhaseCommit)\b"
+    r"|Cluster|Messenger|RaftNode|TransactionCoordinator|TwoPhaseCommit)\b"
 )
 _ASYNC = re.compile(r"\b(await|async) ")
 _PROSE = r'''#.*|"""[\s\S]*?"""|"(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\''''  # comments and strings

@@ -27,7 +27,7 @@ def parse_address(text: str, *, what: str, any_port: bool = False) -> Address:
     Port 0, which lets the system choose, is allowed only with `any_port`. Raises ConfigError when `text` is no address;
     `what` names it there.
     """
-    host, colon, port_text = text.rpartition(":") if isinstance(text, str) else ("", "", "")
+    host, colon, port_text = str(text).rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     if bracketed:
         host = host[1:-1]

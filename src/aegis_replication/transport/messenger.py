@@ -295,6 +295,14 @@ class _Handler(PeerHandler):
         messenger = self._messenger
         return "" if hello.node in messenger._outgoing else f"the caller is not among the peers of {messenger.id}"
 
+    def on_peer_refused(self, hello: Hello) -> None:
+        """Do nothing: the transport keeps dialing."""
+        return
+
+    def on_peer_called(self, hello: Hello) -> None:
+        """Do nothing: the peer will ask for a grant."""
+        return
+
     def on_peer_up(self, hello: Hello) -> None:
         """Ask for a grant, and repeat the last one to the peer, which may have been lost."""
         self._messenger._outgoing[hello.node].send_position()
