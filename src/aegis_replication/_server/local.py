@@ -22,6 +22,7 @@ from aegis_replication._server.node.event_streams import EventStream as EventStr
 from aegis_replication.config.arguments import Arguments, config_from_arguments
 from aegis_replication.config.arguments import ConfigLike as ConfigLike
 from aegis_replication.config.options import RaftOptions
+from aegis_replication.config.options import refuse_unknown_options as refuse_unknown_options
 from aegis_replication.config.sharding import ShardCount as ShardCount
 from aegis_replication.storage.base import StoreKind as StoreKind
 

@@ -67,3 +67,18 @@ def test_raft_options_type_hints_match_raft_config():
     hints = get_type_hints(aegis.RaftConfig.__init__)
 
     assert get_type_hints(RaftOptions) == {key: hints[key] for key in hints.keys() - {"node_id", "peers", "return"}}
+
+
+@pytest.mark.parametrize(
+    ("make", "name", "hint"),
+    [
+        (aegis.open, "shard", ". Did you mean 'shared' or 'shards'?"),
+        (aegis.LocalCluster, "heartbeat_intervall", ". Did you mean 'heartbeat_interval'?"),
+        (aegis.LocalCluster, "node_id", ""),
+    ],
+)
+def test_unknown_argument_is_reported_for_the_function_that_was_called(make, name, hint):
+    with pytest.raises(TypeError) as raised:
+        make(**{name: 4})
+
+    assert str(raised.value) == f"{make.__name__}() got an unexpected keyword argument {name!r}{hint}"
