@@ -52,3 +52,13 @@ def test_warnings_name_the_blocking_method_and_advise_no_thread(machine, command
         warning = next(each for each in caplog.messages if kind in each and f"{machine.__name__}.add (" in each)
         assert advice in warning
         assert "to a thread" not in warning
+
+
+def test_warning_about_a_stall_names_settings_of_the_configuration_file(caplog):
+    async def main():
+        async with aegis.LocalCluster(2, seed=1) as cluster:
+            cluster.nodes["n1"]._record_loop_lag(5_000)
+
+    run(main())
+
+    assert any("or raise election_timeout_min and election_timeout_max" in each for each in caplog.messages)
