@@ -1,5 +1,6 @@
 """The generated references describe today's commands, settings and classes."""
 
+import ast
 import re
 import runpy
 import subprocess
@@ -40,6 +41,16 @@ def test_no_class_in_a_reference_shows_a_field_twice(name: str) -> None:
 
     assert any(fields.values())
     assert [cls for cls, names in fields.items() if len(names) > len({*names})] == []
+
+
+@pytest.mark.parametrize("receiver", ["self", "self, /", "self: Collection[int, K]", "cls: type[Self], /"])
+def test_signature_omits_the_receiver_with_its_annotation(monkeypatch: pytest.MonkeyPatch, receiver: str) -> None:
+    monkeypatch.syspath_prepend(TOOLS / "site")
+    signature = runpy.run_path(str(TOOLS / "api_pages.py"))["_signature"]
+
+    [method] = ast.parse(f"def add({receiver}, key: K, by: int = 1) -> int: ...").body
+
+    assert signature(method) == "def add(key: K, by: int = 1) -> int"
 
 
 @pytest.mark.linux  # it imports the gRPC transport
