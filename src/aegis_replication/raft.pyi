@@ -20,11 +20,15 @@ from aegis_replication._core.consensus.output import Output as Output
 from aegis_replication._core.consensus.output import RoleChanged as RoleChanged
 from aegis_replication._core.consensus.raft import Raft as Raft
 from aegis_replication._raft_node import RaftNode as RaftNode
+from aegis_replication.state_machine.commands import Get as Get
+from aegis_replication.state_machine.commands import Put as Put
 
 __all__ = [
     "RaftNode",
     "RaftConfig",
     "NodeId",
+    "Put",
+    "Get",
     "RequestVote",
     "VoteReply",
     "AppendEntries",

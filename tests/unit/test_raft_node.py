@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query
+from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query, raft
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import (
     CommandFailed,
@@ -455,3 +455,8 @@ async def test_failed_read_raises_neither_type_error_nor_outcome_unknown() -> No
         error, _ = await asyncio.gather(leader.read(Get(b"key")), leader.stop(), return_exceptions=True)
 
         assert isinstance(error, Unavailable | NotLeader)
+
+
+def test_raft_exports_the_commands_that_write_and_read_a_key() -> None:
+    assert (raft.Put, raft.Get) == (Put, Get)
+    assert {"Put", "Get"} <= {*raft.__all__}

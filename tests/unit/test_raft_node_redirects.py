@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from aegis_replication.errors import NotLeader
-from aegis_replication.raft import RaftConfig, RaftNode
-from aegis_replication.state_machine.commands import Put
+from aegis_replication.raft import Put, RaftConfig, RaftNode
 from aegis_replication.transport import MemoryNetwork
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
