@@ -49,6 +49,14 @@ Arguments: TypeAlias = Mapping[str, Any]
 _NETWORK_KEYS: Final = ("cluster.peers", "cluster.join", "node.listen", "node.peer_listen", "node.peer_advertise")
 """A configuration without any of these keys describes a node without ports."""
 
+_LOCAL_CLUSTER_KEYS: Final = (
+    *("replication.", "raft.", "sharding.", "storage.", "limits."),
+    *("node.machines", "node.state_machine"),
+)
+"""The sections and keys that a LocalCluster takes from a file. The others describe one node and its connections."""
+
+_CLUSTER_WIDE_KEYS: Final = ("replication.consistency_level", "limits.value_bytes")
+
 _AllRaftSettings: Final[Any] = msgspec.defstruct("_AllRaftSettings", [name.removesuffix("_ms") for name in SETTINGS])
 """The section [raft] of an embedded node. It also has the settings of RaftConfig that a file doesn't offer."""
 
@@ -69,8 +77,7 @@ def config_from_arguments(
     has_ports = not peers and (arguments.get("cluster.join") or any(map(config.is_set, _NETWORK_KEYS)))
     config = _with_stored_cluster(_with_arguments(config, arguments, is_loaded=source is not None))
     refuse_overlooked_data(config)
-    in_file = {} if source is None else asdict(config.raft)
-    raft = RaftConfig(config.node_id, peers, **_raft_options(in_file, options or {}))
+    raft = RaftConfig(config.node_id, peers, **raft_options(None if source is None else config, options or {}))
     config = _with_raft_settings(config, raft)
     if "format_highest" in (options or {}):  # given, even its default has an effect
         config = replace(config, origins={**config.origins, "raft.format_highest": ARGUMENT})
@@ -84,15 +91,41 @@ def config_from_arguments(
     return _checked(config, joins=joins)
 
 
-def config_from_raft(raft: RaftConfig, arguments: Arguments, *, joins: bool = False) -> NodeConfig:
-    """Return the configuration with the name, peers and settings of `raft`, and `arguments`. Raises ConfigError."""
-    config = _with_arguments(NodeConfig(), {**arguments, "cluster.node_id": raft.node_id}, is_loaded=False)
+def config_from_raft(
+    raft: RaftConfig, arguments: Arguments, *, joins: bool = False, base: NodeConfig | None = None
+) -> NodeConfig:
+    """Return the configuration with the name, peers and settings of `raft`, and `arguments`. Raises ConfigError.
+
+    All other settings are those of `base`, or the defaults.
+    """
+    config = _with_arguments(base or NodeConfig(), {**arguments, "cluster.node_id": raft.node_id}, is_loaded=False)
     if config.cluster.join:  # a restart must not wait for another node to say the cluster's name
         config = _with_stored_cluster(config)
     config = _with_raft_settings(config, raft)
     if not (raft.addresses or raft.peers) and config.is_set("node.peer_listen"):
         return _checked(_without_peers(config, raft), joins=joins)
     return _checked(_with_peers(config, raft.addresses, raft), joins=joins)
+
+
+def local_cluster_config(source: ConfigLike, *, joins: bool = False) -> NodeConfig:
+    """Return those settings of `source` that apply to a node of a LocalCluster. Raises ConfigError.
+
+    A node that `joins` takes the cluster-wide settings from its cluster.
+    """
+    loaded, config = _loaded(source), NodeConfig()
+    for row in loaded.rows():
+        applies = row.key.startswith(_LOCAL_CLUSTER_KEYS) and not (joins and row.key in _CLUSTER_WIDE_KEYS)
+        if applies and loaded.is_set(row.key):
+            config = config.with_value(row.key, row.value, row.origin)
+    return config
+
+
+def raft_options(config: NodeConfig | None, given: RaftOptions) -> dict[str, Any]:
+    """Return the options in section [raft] of `config`, if there is one, overridden by the `given` ones."""
+    in_file = {} if config is None else asdict(config.raft)
+    if given.get("election_timeout") is not None:
+        in_file |= {"election_timeout_min": None, "election_timeout_max": None}
+    return in_file | dict(given)
 
 
 def start_warnings(config: NodeConfig) -> list[str]:
@@ -110,11 +143,7 @@ def _load(source: ConfigLike, arguments: Arguments, *, uses_stored_address: bool
     """Return the configuration `source`, completed from the data directory."""
     path, name = arguments.get("node.data"), arguments.get("cluster.node_id")
     flags = {"node.data": directory_of(path) or None, "cluster.node_id": None if name is None else parse_node_id(name)}
-    if isinstance(source, str | os.PathLike):
-        source = load_config(os.fspath(source), flags=flags)
-    elif not isinstance(source, NodeConfig):
-        raise ConfigError(f"config is a {type(source).__name__}: give the path of a TOML file, or load_config(...)")
-    config = _with_values(source, {key: value for key, value in flags.items() if value is not None})
+    config = _with_values(_loaded(source, flags), {key: value for key, value in flags.items() if value is not None})
     if path is not None and not directory_of(path):
         return config
     config = with_stored_names(config)
@@ -123,6 +152,15 @@ def _load(source: ConfigLike, arguments: Arguments, *, uses_stored_address: bool
     if arguments.get("node.peer_listen") and config.origin("node.peer_advertise").startswith("directory"):
         config = _with_values(config, {"node.peer_advertise": ""})  # the stored address is outdated
     return config
+
+
+def _loaded(source: ConfigLike, flags: Mapping[str, Any] | None = None) -> NodeConfig:
+    """Return the argument `config`, which is loaded with `flags` if it is a path. Raises ConfigError."""
+    if isinstance(source, str | os.PathLike):
+        return load_config(os.fspath(source), flags=flags)
+    if not isinstance(source, NodeConfig):
+        raise ConfigError(f"config is a {type(source).__name__}: give the path of a TOML file, or load_config(...)")
+    return source
 
 
 def _with_arguments(config: NodeConfig, arguments: Arguments, *, is_loaded: bool) -> NodeConfig:
@@ -186,13 +224,6 @@ def _with_stored_cluster(config: NodeConfig) -> NodeConfig:
         if not config.names_cluster and directory_of(data := config.node.data) and (identity := stored_identity(data)):
             return config.with_value("cluster.name", identity.cluster, f"directory {data}")
     return config
-
-
-def _raft_options(in_file: dict[str, Any], given: RaftOptions) -> dict[str, Any]:
-    """Return the options of section [raft], overridden by the `given` ones."""
-    if given.get("election_timeout") is not None:
-        in_file = in_file | {"election_timeout_min": None, "election_timeout_max": None}
-    return in_file | dict(given)
 
 
 def _with_raft_settings(config: NodeConfig, raft: RaftConfig) -> NodeConfig:

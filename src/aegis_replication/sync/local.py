@@ -17,6 +17,7 @@ from aegis_replication._server import local
 from aegis_replication._server.assembly import MachineLike
 from aegis_replication._server.node import Node
 from aegis_replication._server.offline.restoring import Restored
+from aegis_replication.config.arguments import ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.shard.catalog import Sharding
@@ -41,6 +42,9 @@ class LocalCluster(GeneratedTwin):
     The nodes are called n1, n2 and so on, and are connected in memory. When the block begins, they have a leader.
 
     * `size`: 1 to 9 nodes that bootstrap the cluster; `add_node` starts more.
+    * `config`: a configuration file, or the result of `load_config`. As in `open`, it supplies the omitted arguments.
+      The cluster names, places and connects its nodes itself, so it ignores [cluster], [transport], and all of [node]
+      except `machines` and `state_machine`.
     * `directory`: keep the nodes' data on disk in this directory. Without it, their disks are in memory, and survive
       `stop` and `kill`.
     * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
@@ -63,6 +67,7 @@ class LocalCluster(GeneratedTwin):
         self,
         size: int = 3,
         *,
+        config: ConfigLike = None,
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
         machines: Iterable[type[StateMachine]] = (),
@@ -76,6 +81,7 @@ class LocalCluster(GeneratedTwin):
     ) -> None:
         self._inner = local.LocalCluster(
             size,
+            config=config,
             directory=directory,
             state_machine=state_machine,
             machines=machines,
