@@ -1,10 +1,11 @@
 """Helpers that make starting and closing safe under cancellation and concurrent calls."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
-from aegis_replication.errors import NodeFailed
+from aegis_replication.errors import NodeFailed, Unusable
 
 
 async def run_shielded[T](work: Coroutine[Any, Any, T]) -> T:
@@ -55,6 +56,48 @@ class LifecycleLock:
             await run_shielded(cleanup())
         finally:
             lock.release()
+
+
+class JoinWait:
+    """A start's wait for the cluster that its node joins. It may last for ever, so a stop ends it."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._stops: list[None] = []  # one item for each stop that waits; threads can append and pop safely
+        self._current: tuple[asyncio.AbstractEventLoop, asyncio.Timeout] | None = None
+
+    @asynccontextmanager
+    async def stoppable(self) -> AsyncIterator[None]:
+        """Cancel the block, and raise Unusable, if it waits during `stopping`."""
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                self._current = asyncio.get_running_loop(), limit
+                self._end_if_stopping()
+                yield
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise Unusable(f"node {self._node} was stopped while it waited to join its cluster") from None
+        finally:
+            self._current = None
+
+    @contextmanager
+    def stopping(self) -> Iterator[None]:
+        """End the current wait, and any that begins during the block. Thread-safe."""
+        self._stops.append(None)
+        try:
+            if current := self._current:
+                with suppress(RuntimeError):  # its loop has ended
+                    current[0].call_soon_threadsafe(self._end_if_stopping)
+            yield
+        finally:
+            self._stops.pop()
+
+    def _end_if_stopping(self) -> None:
+        """Cancel the current wait if a stop asks for that. This runs on the wait's loop."""
+        if self._stops and self._current and not self._current[1].expired():
+            self._current[1].reschedule(0)
 
 
 def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> None:

@@ -72,6 +72,8 @@ class Database(Client):
         of a plain storage engine, or of an own machine in memory.
 
         All acknowledged writes are on the node's disk.
+
+        A `start` that still waits to `join` its cluster raises Unusable.
         """
         self._thread.call_close(self._inner.close())
 
