@@ -6,7 +6,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import ConfigError, Unavailable
 from aegis_replication.raft import AddLearner, Remove
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.transport import MemoryNetwork
@@ -76,17 +76,33 @@ def test_sole_founder_keeps_its_cluster_when_it_restarts_with_joins(tmp_path):
     run(main())
 
 
-def test_founders_that_list_each_other_finish_their_first_election_after_a_restart_with_joins(tmp_path):
+@pytest.mark.parametrize("shards", [None, 1])
+def test_joins_with_peers_is_refused_only_until_a_founder_has_data(tmp_path, shards):
     def founder(name, **options):
-        return RaftNode(RaftConfig(name, ["a", "b"]), tmp_path / name, **options)
+        return aegis.open(tmp_path / name, node_id=name, peers=["a", "b"], shards=shards, **options)
 
     async def main():
-        for name in "ab":
-            async with founder(name):
-                await asyncio.sleep(1)
+        async with founder("a"):
+            await asyncio.sleep(1)
 
-        async with founder("a", joins=True) as node, founder("b", joins=True):
-            assert await node.wait_leader() in "ab"
+        with pytest.raises(ConfigError, match="joins=True, but peers lists other nodes"):
+            await founder("a", joins=True).start()
+
+        async with founder("a") as db, founder("b"):
+            await db.put("key", "value")
+        async with founder("a", joins=True) as db, founder("b", joins=True):
+            assert (await db.get("key")).value == b"value"
+
+    run(main())
+
+
+def test_node_that_has_not_been_added_yet_restarts_with_joins_and_peers():
+    node = RaftNode(RaftConfig("c", ["a", "b", "c"]), transport=MemoryNetwork(), joins=True)
+
+    async def main():
+        for _ in range(2):
+            async with node:
+                assert node.node.status_report().home.voters == []
 
     run(main())
 
