@@ -5,6 +5,7 @@ from typing import get_type_hints
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server import assembly
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import ConfigError, LimitExceeded
 from tests.support.free_ports import addresses
@@ -82,3 +83,19 @@ def test_unknown_argument_is_reported_for_the_function_that_was_called(make, nam
         make(**{name: 4})
 
     assert str(raised.value) == f"{make.__name__}() got an unexpected keyword argument {name!r}{hint}"
+
+
+async def test_cluster_is_not_founded_with_more_than_25_voters(tmp_path):
+    with pytest.raises(ConfigError, match="26 initial voters exceed the limit of 25"):
+        await aegis.open(tmp_path / "data", node_id=0, peers=range(26)).start()
+
+    assert not (tmp_path / "data").exists()
+
+
+async def test_existing_node_opens_with_more_than_25_voters(tmp_path, monkeypatch):
+    monkeypatch.setattr(assembly, "VOTERS_MAX", 26)
+    async with aegis.open(tmp_path, node_id=0, peers=range(26)):
+        monkeypatch.setattr(assembly, "VOTERS_MAX", 25)
+
+    async with aegis.open(tmp_path, node_id=0, peers=range(26)) as db:
+        assert len(db.node.options.config.voters) == 26
