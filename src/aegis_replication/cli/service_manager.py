@@ -14,7 +14,7 @@ from aegis_replication.cli.unported import refuse_on_windows
 log = logging.getLogger("aegis.node")
 
 _POLL_SECONDS: Final = 0.05
-_LATE_POLL_SECONDS: Final = 1.0  # once nobody waits for the start
+_LATE_POLL_SECONDS: Final = 1.0  # once the node is unlikely to be ready soon
 
 
 class ServiceManager:
@@ -35,7 +35,7 @@ class ServiceManager:
 
         The start ends when the node is ready, so that a rolling restart waits for it to catch up. It also ends if a
         replica is stalled, or if the node waits in vain, mostly for a majority: the other nodes may be started only
-        after this one.
+        after this one. It doesn't end while the node can't open most of its shards, so that a deploy stops here.
         """
         now = asyncio.get_running_loop().time
         last_progress, has_started = now(), False
@@ -47,11 +47,11 @@ class ServiceManager:
                 last_progress = now()
             patience_seconds = PATIENCE_TIMEOUTS * node.options.config.election_timeout_max_ms / 1000.0
             is_in_vain = bool(checks.get("progress")) or now() - last_progress >= patience_seconds
-            has_started = has_started or not problem or is_in_vain
+            has_started = has_started or not problem or (is_in_vain and not node.has_failed_shards)
             status = f"not ready: {' '.join(problem.split())}" if problem else "ready"
             if self._send(f"STATUS={status}\n" + ("READY=1\n" if has_started else "")) and not problem:
                 return
-            await asyncio.sleep(_LATE_POLL_SECONDS if has_started else _POLL_SECONDS)
+            await asyncio.sleep(_LATE_POLL_SECONDS if has_started or is_in_vain else _POLL_SECONDS)
 
     def _send(self, message: str) -> bool:
         """Send `message` unless it was the last one, and return whether the manager has it."""

@@ -35,6 +35,7 @@ def fake_node(checks: dict[str, str], is_catching_up: bool = False):
     return SimpleNamespace(
         readiness=lambda: checks,
         is_catching_up=is_catching_up,
+        has_failed_shards="can't open" in checks.get("progress", ""),
         options=SimpleNamespace(config=SimpleNamespace(election_timeout_max_ms=300)),
     )
 
@@ -68,6 +69,14 @@ def test_start_lasts_as_long_as_the_node_loads_or_catches_up(listener, check):
 
 def test_start_ends_as_soon_as_a_replica_is_stalled(listener):
     assert messages_by_phase(listener, {"progress": "no room"}, True)[0] == ["STATUS=not ready: no room\nREADY=1\n"]
+
+
+def test_start_lasts_as_long_as_the_node_cannot_open_most_of_its_shards(listener):
+    assert messages_by_phase(listener, {"progress": "can't open 2 of its 2 shards"}, False) == [
+        ["STATUS=not ready: can't open 2 of its 2 shards\n"],
+        [],
+        ["STATUS=ready\nREADY=1\n"],
+    ]
 
 
 @variants.quick("member")

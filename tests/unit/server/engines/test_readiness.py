@@ -56,9 +56,10 @@ def test_restarted_node_is_not_ready_if_most_of_its_shards_cannot_open(faulty, s
 
             broken.update(shards)
 
-            return await problems_of(await cluster.start("n1"))
+            node = await cluster.start("n1")
+            return await problems_of(node), node.has_failed_shards
 
-    assert run(main()) == expected
+    assert run(main()) == (expected, bool(expected))
 
 
 def test_node_stays_ready_if_a_command_halts_all_its_shards_even_after_a_restart():
