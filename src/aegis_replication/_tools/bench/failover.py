@@ -20,7 +20,7 @@ from aegis_replication._client.client import Client, connect
 from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
-from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication._tools.harness.processes import STARTUP_SECONDS, LocalProcesses, local_sharding, wait_in_thread
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import ShardMap
@@ -30,7 +30,7 @@ from aegis_replication.transport.kinds import TransportKind
 FailureKind: TypeAlias = Literal["kill", "stop", "blackhole"]
 
 WRITE_SECONDS: Final = 30.0
-CATCH_UP_SECONDS: Final = 60.0
+CATCH_UP_SECONDS: Final = STARTUP_SECONDS  # it includes a killed node's restart
 _WRITE_INTERVAL_SECONDS: Final = 0.005  # of a writer between two writes: a steady stream, far from saturation
 _FAULT_DELAY_SECONDS_MAX: Final = 0.5  # maximum random delay before a fault, to cover all phases of the heartbeat
 _POLL_SECONDS: Final = 0.05
@@ -77,8 +77,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
         stack.callback(cluster.kill_all)
         proxy = await _start_proxy(cluster, stack) if bench.how == "blackhole" else None
         say(f"starting {bench.local} nodes in {directory}")
-        await asyncio.to_thread(cluster.start)
-        await asyncio.to_thread(cluster.wait_leader)
+        await wait_in_thread(cluster.start_and_wait)
         databases = [
             await stack.enter_async_context(connect(cluster.url, timeout=WRITE_SECONDS, tls=cluster.tls))
             for _ in range(bench.clients)

@@ -17,7 +17,7 @@ from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import Record, unicode_records
 from aegis_replication._tools.demo.shard_check import NodeChanges, RebalanceCheck, ShardCounters, ShardMetrics
 from aegis_replication._tools.harness.polling import wait_until
-from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication._tools.harness.processes import STARTUP_SECONDS, LocalProcesses, wait_in_thread
 from aegis_replication.errors import AegisError, Unavailable
 
 _PUTS_IN_FLIGHT = 256  # puts under way at once, each one's answer awaited
@@ -25,7 +25,7 @@ _KEYS_PER_READ = 500  # keys per linearizable read
 _READS_IN_FLIGHT = 4
 _JOIN_AT, _KILL_AT, _START_AT = 0.2, 0.4, 0.6
 _PUT_TIMEOUT_S = 30.0
-_CATCH_UP_TIMEOUT_S = 60.0
+_CATCH_UP_TIMEOUT_S = STARTUP_SECONDS  # it includes the node's restart
 
 
 class CheckResult(msgspec.Struct):
@@ -90,7 +90,7 @@ async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeCh
     try:
         progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
         watch.start()
-        await asyncio.to_thread(cluster.start_and_wait)
+        await wait_in_thread(cluster.start_and_wait)
         await asyncio.to_thread(watch.wait_leader)
         records = list(unicode_records())
         load = _WriteLoad(cluster, records, progress)
@@ -106,7 +106,7 @@ async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeCh
             f"  killing all {len(cluster.nodes)} nodes at once ({KILL_NAME}), and starting them from their disks"
         )
         await asyncio.to_thread(cluster.kill_all)
-        await asyncio.to_thread(cluster.start_and_wait)
+        await wait_in_thread(cluster.start_and_wait)
         async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
             proof.lost_after_restart = await load.count_lost(database, "reading again")
             holders = await trial.wait_final_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}

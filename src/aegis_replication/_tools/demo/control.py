@@ -102,14 +102,17 @@ def read_state(directory: Path) -> dict[str, Any]:
     return state if isinstance(state, dict) else {}
 
 
-def send_control_request(request: dict[str, Any]) -> dict[str, Any]:
-    """Send `request` to the running demo and return the reply.
+def send_control_request(request: dict[str, Any], *, work_seconds: float = 0.0) -> dict[str, Any]:
+    """Send `request` to the running demo and return the reply, on which the demo may work for `work_seconds`.
 
     Raises Unavailable if no demo is running, and AegisError if the demo rejects the request.
     """
     path = runtime_directory() / "control"
     try:
-        with local_sockets.connect(str(path), _ASK_SECONDS) as connection, connection.makefile("rb") as reader:
+        with (
+            local_sockets.connect(str(path), _ASK_SECONDS + work_seconds) as connection,
+            connection.makefile("rb") as reader,
+        ):
             connection.sendall(json.dumps(request).encode() + b"\n")
             answer = json.loads(reader.readline())
     except OSError, ValueError:

@@ -6,6 +6,7 @@ import os
 import socket
 import stat
 import sys
+import threading
 import unicodedata
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
@@ -15,6 +16,7 @@ import pytest
 
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.local import LocalCluster
+from aegis_replication._tools.bench import failover
 from aegis_replication._tools.demo import playground
 from aegis_replication._tools.demo.check import CheckResult, _count_lost
 from aegis_replication._tools.demo.cluster import demo_cluster
@@ -31,6 +33,7 @@ from aegis_replication._tools.demo.records import unicode_records
 from aegis_replication._tools.harness import processes
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, Unavailable
+from tests.support.waiting import HUNG_SECONDS
 
 GOOD = CheckResult(records=2, acknowledged=2, replicas_equal=True)
 
@@ -322,6 +325,47 @@ def test_start_and_wait_waits_for_processes_that_start_slowly(tmp_path, monkeypa
     assert cluster.now == 60
 
 
+def test_restarted_node_gets_as_long_to_answer_as_at_its_first_start(tmp_path, monkeypatch):
+    cluster = SlowNodes(tmp_path, monkeypatch, "leader")
+    cluster.status = lambda *_, **__: {"n1": following("n2") if cluster.now >= 100 else None}
+
+    assert cluster.wait_answering("n1") == "n2"
+
+
+async def test_failover_benchmark_waits_for_processes_that_start_slowly(tmp_path, monkeypatch):
+    cluster = SlowNodes(tmp_path, monkeypatch, "leader")
+    cluster.kill_all = Mock()
+    monkeypatch.setattr(failover, "LocalProcesses", lambda *_, **__: cluster)
+    monkeypatch.setattr(failover, "connect", Mock(side_effect=EOFError))
+
+    with pytest.raises(EOFError):
+        await failover.run_failover(failover.FailoverBench(), tmp_path, print)
+
+    assert cluster.now == 60
+
+
+async def test_signal_ends_a_demo_whose_nodes_hang_at_their_start(tmp_path, monkeypatch):
+    handlers, is_polling, timeouts = [], threading.Event(), []
+
+    def hang():
+        for _ in processes._poll_until_timeout(HUNG_SECONDS, pause=0.001):
+            is_polling.set()
+        timeouts.append(HUNG_SECONDS)
+
+    cluster = Mock(nodes={}, start_and_wait=hang)
+    monkeypatch.setattr(playground, "add_signal_handler", lambda loop, number, handler: handlers.append(handler))
+    monkeypatch.setattr(playground, "runtime_directory", lambda: tmp_path)
+    monkeypatch.setattr(playground, "ControlServer", lambda *_: AsyncMock())
+    running = asyncio.create_task(playground.Playground(cluster, print, print).run())
+    await asyncio.to_thread(is_polling.wait, HUNG_SECONDS)
+
+    handlers[0]()
+    await running
+
+    assert not timeouts
+    cluster.kill_all.assert_called_once()
+
+
 def test_wait_leader_says_that_all_nodes_have_exited(tmp_path, monkeypatch):
     cluster = SlowNodes(tmp_path, monkeypatch, "follower")
     for node in cluster.nodes.values():
@@ -351,9 +395,9 @@ def test_wait_answering_reports_why_a_node_failed_to_start(no_pause, tmp_path):
     with pytest.raises(Unavailable, match="n1 has exited") as caught:
         StartedNodes(tmp_path, running=["n2", "n3"]).wait_answering("n1")
     assert caught.value.__notes__ == ["the log of n1 ends with:", "  aegis: the disk failed"]
-    with pytest.raises(Unavailable, match="n1 didn't respond after 30 s"):
+    with pytest.raises(Unavailable, match="n1 didn't respond after 120 s"):
         StartedNodes(tmp_path, None, None, None).wait_answering("n1")
-    with pytest.raises(Unavailable, match="n1 responds, but follows no leader after 30 s"):
+    with pytest.raises(Unavailable, match="n1 responds, but follows no leader after 120 s"):
         StartedNodes(tmp_path, *[following(None)] * 3).wait_answering("n1")
 
 
