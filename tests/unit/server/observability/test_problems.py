@@ -4,8 +4,10 @@ import pytest
 
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview
 from aegis_replication._core.protocol.status import GroupStatus, StatusReport
-from aegis_replication._server.observability.diagnosis import setting_differences, shard_problems
+from aegis_replication._server.observability.diagnosis import diagnose, setting_differences, shard_problems
 from aegis_replication._server.observability.rows import single_node_summary
+from aegis_replication._server.observability.survey import SurveyedNode
+from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.shard.catalog import Sharding
 
@@ -30,6 +32,22 @@ def test_decommissioning_is_advised_only_for_a_lost_node_without_replicas():
     [problem] = shard_problems([], ShardOverview(1, Sharding(), (), nodes, (), (), (), 0.0, 0, 0, ()))
 
     assert problem.text.endswith("aegis node decommission n3")
+
+
+@pytest.mark.parametrize(
+    ("count", "first"), [(3, ["aegis node start --name NAME --data DIR --join HOST:PORT"]), (4, [])]
+)
+def test_new_node_is_advised_first_if_too_few_would_remain_to_decommission_one(count, first):
+    names = [f"n{number}" for number in range(1, count + 1)]
+    nodes = [SurveyedNode("n1", "n1:1", error=Unavailable("connection refused"))]
+    for name in names[1:]:
+        catalog = GroupStatus(role="leader" if name == "n2" else "follower", leader="n2", voters=names)
+        nodes.append(SurveyedNode(name, f"{name}:1", StatusReport(name, groups={"0": catalog})))
+    rows = tuple(NodeRow(name, "up", name != "n1", 0.0, "", "", 1, 0, 0, 0) for name in names)
+
+    diagnosis = diagnose(nodes, ShardOverview(1, Sharding(), (), rows, (), (), (), 0.0, 0, 0, ()))
+
+    assert [each.command for each in diagnosis.problems[0].remedies[1:]] == [*first, "aegis node decommission n1"]
 
 
 @pytest.mark.parametrize(("received", "advice"), [(1, "the node has not received"), (2, "remove the setting")])
