@@ -94,6 +94,15 @@ def test_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, scre
     screenshot("rebalancing")
 
 
+def test_map_shows_16_shards_without_scrolling(page, start_cluster):
+    cluster = start_cluster(sharding=Sharding("hash", 16))
+
+    page.goto(url(cluster.nodes["n1"]))
+
+    expect(page.locator("#shard-map .mark")).to_have_count(48)
+    assert page.locator("#shard-map table").evaluate("map => map.offsetWidth <= map.parentElement.clientWidth")
+
+
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 def test_cluster_with_users_asks_for_a_token(page, start_cluster, tls):
     cluster = start_cluster(tls=tls, options=["--tls-client-cert", "optional"] if tls else [])
