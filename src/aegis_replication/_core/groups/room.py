@@ -51,6 +51,11 @@ class Rooms:
         """Whether this node has no room for more data; None if that depends on shards that it hasn't loaded yet."""
         return self._own.room_bytes < 0 or (None if self._is_own_partial else False)
 
+    @property
+    def spare_bytes(self) -> int | None:
+        """This node's room for more data; None if it is plenty."""
+        return self._own.room_bytes if self._own.room_bytes < PLENTY_BYTES else None
+
     def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects) -> None:
         """Record this node's room, report it unless it remains plenty, and forget outdated reports."""
         before, self._own = self._own, RoomReport(min(event.room_bytes, PLENTY_BYTES), event.why)
