@@ -115,7 +115,7 @@ def _sharding(member: EmbeddedNode) -> dict[str, Any]:
         "node.zone": site and site.zone,
         "replication.replication_factor": sharding and sharding.replication_factor,
         "sharding.strategy": sharding and sharding.strategy,
-        "sharding.shard_count": sharding and ("auto" if sharding.auto else sharding.shards_min),
+        "sharding.shard_count": sharding and ("auto" if sharding.auto else groups.catalog.shards_min),
         "sharding.auto_rebalance": sharding and sharding.auto_rebalance,
         "sharding.replace_after": sharding and sharding.replace_after_ms,
         "sharding.split_bytes": sharding and groups.catalog.split_bytes,

@@ -176,7 +176,7 @@ def restore(
         Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
         each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
     shards
-        Turn a backup without shards into a sharded cluster: auto, or a minimum number of hash shards. An SQLite file
+        Turn a backup without shards into a sharded cluster: auto, or a minimum number of shards. An SQLite file
         for an engine with shard_by gets auto by default.
     strategy
         Shard a backup without shards by hash or by key range. --shards then defaults to auto.

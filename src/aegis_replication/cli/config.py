@@ -71,8 +71,7 @@ def check(file: File = None, /) -> None:
     except (StorageError, IncompatibleVersion) as error:
         raise ConfigError(str(error)) from error
     loop_factory(settings.node.loop)
-    shards = settings.shard_settings()
-    notes = settings.notes() + path_warnings(settings) + shards.range_warnings(shards.sharding)
+    notes = settings.notes() + path_warnings(settings)
     if bootstrap_refusal_reason(settings) and not holds_data(settings.node.data):
         notes.append(f"{settings.node.data} holds no data, so the first start needs --peers or --join")
     for note in notes:
@@ -107,7 +106,7 @@ def _effective_row(row: Row, settings: NodeConfig) -> Row:
     """Return `row` with its effective value, if another setting decides it."""
     if row.key == "node.peer_listen" and row.value != settings.peer_listen:
         return row._replace(value=settings.peer_listen, origin="cluster.peers")
-    if row.key == "sharding.shard_count" and settings.sharding.strategy == "range" and row.value not in (1, "auto"):
+    if row.key == "sharding.shard_count" and settings.sharding.strategy == "range" and not settings.is_set(row.key):
         return row._replace(value=1, origin="sharding.strategy")
     return row
 

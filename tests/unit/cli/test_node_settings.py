@@ -12,6 +12,7 @@ from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import ConfigError
+from aegis_replication.shard.catalog import Sharding, to_stored
 from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -51,14 +52,15 @@ def test_config_check_rejects_the_same_settings_as_node_start(aegis, file, setti
     assert not Path("aegis-data").exists()
 
 
-def test_shard_count_with_range_sharding_gives_a_warning(aegis, file):
+def test_shard_count_with_range_sharding_gives_a_warning_only_in_a_cluster_that_lacks_it(aegis, file):
     file.write_text(f'{BOOTSTRAP}[sharding]\nstrategy = "range"\nshard_count = 16')
     shards = load_config(file).shard_settings()
 
-    [warning] = shards.differences(shards.sharding)
+    [warning] = shards.differences(to_stored(Sharding("range")))
 
-    assert "starts with one shard" in warning
-    assert warning in aegis("config", "check", str(file)).err
+    assert "shard_count = 16 has no effect, because the cluster uses 1" in warning
+    assert not shards.differences(to_stored(shards.sharding))
+    assert "shard_count" not in aegis("config", "check", str(file)).err
 
 
 @pytest.mark.parametrize("name", ["tls_cert", "join_token_file", "data"])

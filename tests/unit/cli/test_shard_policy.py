@@ -3,6 +3,8 @@
 import pytest
 
 from aegis_replication import Sharding, sync
+from aegis_replication._core.protocol.management import ShardOverview, ShardRow
+from aegis_replication.cli.shard import _policy_in_force
 from aegis_replication.cluster import Describe
 from tests.support.free_ports import NOBODY, addresses
 
@@ -81,3 +83,19 @@ def test_config_show_says_that_a_joining_node_takes_the_shard_settings_of_its_cl
     (tmp_path / "aegis.toml").write_text(f"[cluster]\nnode_id = 'n4'\njoin = ['{NOBODY}']")
 
     assert "this node joins an existing cluster" in aegis("config", "show", "aegis.toml").err
+
+
+@pytest.mark.parametrize("served", [Sharding("range", replication_factor=1)], indirect=True)
+def test_dry_run_of_a_split_fails_for_a_shard_without_a_midpoint(aegis, served):
+    ran = aegis("shard", "split", "2", "--dry-run")
+
+    assert ran.code != 0
+    assert "has no midpoint" in ran.err
+
+
+@pytest.mark.parametrize("keys", [0, None])
+def test_policy_omits_adaptive_for_a_storage_engine(keys):
+    row = ShardRow(2, ("n1",), ("n1",), "n1", keys, 0)
+    overview = ShardOverview(1, Sharding(auto=True), (row,), (), (), (), (), 0.0, 0, 0, ())
+
+    assert ("adaptive" in _policy_in_force(overview)) == (keys is not None)

@@ -19,7 +19,7 @@ from aegis_replication._core.protocol.management import (
     encode_management,
 )
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCommand, Retryable
-from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.catalog import Sharding, from_stored
 
 _CONSEQUENCES: Final = (
     "this can't be undone: the strategy is fixed, and the shards can't become one group again",
@@ -41,14 +41,15 @@ async def enable_shards(dispatcher: Dispatcher, request: EnableShards, deadline:
     A dry run on a cluster without shards returns an overview of revision 0, with the consequences as `notes`.
     """
     plan = decode_plan(await dispatcher.request(wire.ADMIN, request, encode_admin(request), deadline))
-    if (present := describe_layout(plan.sharding)) != describe_layout(request.sharding):
+    sharding = from_stored(plan.sharding)
+    if (present := describe_layout(sharding)) != describe_layout(from_stored(request.sharding)):
         raise ChangeRefused(
             f"this cluster is already sharded, and began with {present}: see `aegis shard map`, and add shards with "
             "`aegis shard split`. Nothing was changed"
         )
     if request.is_dry_run and not plan.was_sharded:
         notes = tuple(_notes(plan, has_engine=dispatcher.connector.identity.has_engine))
-        return ShardOverview(0, plan.sharding, (), (), (), (), (), 0.0, 0, 0, notes)
+        return ShardOverview(0, sharding, (), (), (), (), (), 0.0, 0, 0, notes)
     query = Describe()
     while True:
         try:

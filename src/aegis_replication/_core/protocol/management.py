@@ -100,7 +100,7 @@ ManagementRequest: TypeAlias = (
 class EnableShards(_Request, frozen=True, tag="shards"):
     """Shard a running cluster. This is an ADMIN request, like a membership change, and returns a ShardingPlan."""
 
-    sharding: Sharding
+    sharding: Sharding  # in the form of `to_stored`, like that of the answer
     is_dry_run: bool = False
 
 

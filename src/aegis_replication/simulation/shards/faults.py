@@ -208,7 +208,7 @@ class ShardFaults(Injector):
         random, shards = self._merge_random, self._cluster.shards
         shard = shards.shard_for_key(key := random.choice(self.split_keys))
         merge = order(MergeShard(shard.id, random.choice([None, *(each.id for each in shards if each.adjoins(shard))])))
-        if len(shards) > self._cluster.catalog.sharding.shards_min:
+        if len(shards) > self._cluster.catalog.shards_min:
             self._ask("merge_ordered", merge)
         elif len(shards) > 1 and random.random() < 0.5:
             self._ask("merge_ordered", order(SetPolicy(auto=True)), merge)

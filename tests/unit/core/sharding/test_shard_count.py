@@ -50,7 +50,7 @@ def test_next_catalog_leader_completes_the_splits():
     assert starts(cluster) == [each.start for each in even_ranges(4)]
 
 
-def test_range_sharding_ignores_the_shard_count():
+def test_range_catalog_of_an_earlier_release_ignores_its_shard_count():
     cluster = ShardedGroupLab(1, 16, strategy="range", replication_factor=1)
     for key in KEYS:
         cluster.put(key, key)

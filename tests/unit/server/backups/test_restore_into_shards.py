@@ -178,7 +178,7 @@ def test_command_shards_the_golden_backup(tmp_path, capsys):
     "source0-options0-InvalidArgument-already sharded. Restore it without --shards",
     "source1-options1-InvalidArgument-single state machine, Tally",
     "source3-options3-ConfigError-give 'hash' or 'range'",
-    "source5-options5-ConfigError-omit the number of shards.*shard split 2 --at KEY",
+    "source5-options5-ConfigError-shard_count = 300",
 )
 @pytest.mark.parametrize(
     ("source", "options", "error", "text"),
@@ -188,7 +188,7 @@ def test_command_shards_the_golden_backup(tmp_path, capsys):
         ({}, {"shards": 0}, ConfigError, "from 1 to 256"),
         ({}, {"strategy": "ring"}, ConfigError, "give 'hash' or 'range'"),
         ({}, {"shards": "many"}, ConfigError, "give a number such as 16, 'auto'"),
-        ({}, {"shards": 4, "strategy": "range"}, ConfigError, "omit the number of shards.*shard split 2 --at KEY"),
+        ({}, {"shards": 300, "strategy": "range"}, ConfigError, "shard_count = 300"),
         ({}, {"nodes": ["n1", "n2"]}, InvalidArgument, "no shards to distribute: add --shards"),
     ],
 )
