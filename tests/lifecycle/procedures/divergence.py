@@ -165,6 +165,7 @@ async def _inspect_and_delete_copies(
     await op.wait_for_health()
     await op.insist(agreement, partial(require_agreement, op, canary))
     op.rows.damaged = set()
+    op.rows.repairs += 1
     for node, process in damaged.items():
         may_be_torn = process.is_dead and op.plan.state_machine == ENGINES[0]  # the plain engine flushes no file
         if wrong_value(node) in (values := canary.kept_values(node, may_be_torn=may_be_torn)):

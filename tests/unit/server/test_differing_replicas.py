@@ -82,6 +82,10 @@ async def until_repaired(cluster):
     await until(lambda: not alarm(cluster))
 
 
+async def drain(changes):
+    return [each async for each in changes]
+
+
 def withhold_snapshots(patch):
     patch.setattr(snapshot_flow.SnapshotFlow, "_begin_transfer", lambda *_: None)
 
@@ -162,6 +166,29 @@ async def test_outvoted_keys_are_kept_as_a_backup_and_replaced(tmp_path, store):
     [path] = (tmp_path / node).glob("snapshots/outvoted-1-first")
     with BackupReader(str(path)) as backup:
         assert b"wrong" in b"".join(backup.pieces())
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+@in_virtual_time
+async def test_a_watch_raises_once_after_the_repair_of_a_replica_whose_changes_it_has_had(shards):
+    async with aegis.LocalCluster(3, shards=shards, seed=1) as cluster:
+        async with (db := cluster.client()).watch(prefix="user/") as changes:
+            await db.put("user/ada", "admin", consistency="all")
+            replicas = (node.replica(2 if shards else 1) for node in cluster.nodes.values())
+            [store] = [each.commands.parts.rows.store for each in replicas if each.raft.is_leader]
+
+            store.put(b"user/ada", (b"damaged", *store.get(b"user/ada")[1:]))
+            await db.cas("user/ada", "blocked", expect="admin")  # fails only on the leader
+            await db.put("user/bob", "guest")
+            assert [(await changes.get()).value for _ in range(2)] == [b"admin", b"guest"]
+            await until_repaired(cluster)
+
+            with pytest.raises(aegis.Compacted):
+                await asyncio.wait_for(drain(changes), 5)
+        async with db.watch(prefix="user/") as changes:
+            await asyncio.sleep(3)
+            await db.put("user/eve", "guest")
+            assert (await changes.get()).key == b"user/eve"
 
 
 @in_virtual_time

@@ -20,8 +20,8 @@ ALL_TOKENS: Final[Span] = (b"", None)
 
 _FORMAT: Final = "c1"
 _FOREIGN_CURSOR_MESSAGE: Final = (
-    "the cursor is from another cluster, from before a restore or recovery, or too old for shards that have merged "
-    "since: read the current keys"
+    "the cursor is from another cluster, from before a restore, a recovery or a repair, or too old for shards that "
+    "have merged since: read the current keys"
 )
 
 

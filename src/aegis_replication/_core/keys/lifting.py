@@ -4,6 +4,8 @@ Restore and recovery lose writes whose versions clients may still hold, so both 
 that flag is set, a leader proposes no client command. The leader appends a Lift to Unix time in microseconds, and then
 a configuration without the flag. If only the Lift survives a crash, the next leader lifts again.
 
+After the repair of a replica whose state has differed, a leader appends only the Lift, in order to end all watches.
+
 A group issues less than one version a microsecond, so its revision never overtakes the clock. The time is read when the
 group starts, not during the restore, since directories may be restored long before they are used. If the clock is
 behind the revision, the revision instead jumps by more than the number of writes that can have been lost.

@@ -229,7 +229,7 @@ def _check_retained(
     """Return a Failure unless the history has the given id, and knows the changes of the query after `revision`."""
     history = state.history
     if history_id not in (0, history.id):
-        why = "the revision is from another cluster, or from before a restore or recovery"
+        why = "the revision is from another cluster, or from before a restore, a recovery or a repair"
     elif revision < history.floor and _has_lost(history.trimmed, revision, query):
         why = f"the history reaches back to revision {history.floor}, not {revision}"
     else:
