@@ -60,7 +60,7 @@ class TextFormatter(logging.Formatter):
         message = printable(record.getMessage())
         line = f"{self.formatTime(record)} {record.levelname:<7} {record.name} {message}"
         if record.exc_info:
-            trace = self.formatException(record.exc_info)
+            trace = record.exc_text or self.formatException(record.exc_info)
             line += "".join(f"\n  | {printable(each)}" for each in trace.split("\n"))
         return line
 
@@ -79,7 +79,7 @@ class JsonFormatter(logging.Formatter):
             "message": message,
         }
         if record.exc_info:
-            said["exception"] = self.formatException(record.exc_info)
+            said["exception"] = record.exc_text or self.formatException(record.exc_info)
         return json.dumps(said, ensure_ascii=True, separators=(",", ":"))
 
 
