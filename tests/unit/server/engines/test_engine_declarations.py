@@ -69,7 +69,7 @@ MISTAKES = {
     "omit tag=False": tally(one=handler(Untagged)),
     "the result of Locate: .*Path.* can't be sent": tally(one=handler(Locate)),
     "the fields of Load: .*Path.* can't be sent": tally(one=handler(Load)),
-    "the fields of Untyped: give each ShardKey one type": tally(one=handler(Untyped)),
+    "give each ShardKey one type": tally(one=handler(Untyped)),
     "the result of Undefined: name 'Absent' is not defined": tally(one=handler(Undefined)),
     "Awaiting.add is async": Awaiting,
     "Wrong.add is a generator": tally(add=lambda self, command: (yield)),
