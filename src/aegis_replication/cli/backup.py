@@ -162,8 +162,8 @@ def restore(
     Parameters
     ----------
     file
-        A backup file written by `aegis backup`, an SQLite file, or - for a backup on standard input, which is first
-        copied to TMPDIR.
+        A backup file written by `aegis backup`, an SQLite file, or - for standard input. A backup from there or from
+        another pipe is first copied to TMPDIR.
     data
         The data directory of the first node. It must be empty or not exist.
     name
@@ -189,7 +189,7 @@ def restore(
         raise InvalidArgument(f"{file} is a directory: give a backup file written by `aegis backup`")
     initial_voters = [each.strip() for each in nodes.split(",") if each.strip()]
     if stream and state_machine is not None:
-        raise InvalidArgument("standard input would lack the WAL of an SQLite file: name the file")
+        raise InvalidArgument("a pipe would lack the WAL of an SQLite file: name the file")
     machine = None if state_machine is None else import_state_machine(state_machine)
     with progress() as shown:
         on_step = step_callback(shown)

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, StorageError
 
 BATCH_ITEMS_MAX: Final = 1000
 BATCHES_MAX: Final = 2
@@ -34,12 +34,21 @@ def open_input(file: Path) -> AbstractContextManager[BinaryIO]:
 
 
 def piped_backup(file: Path) -> Iterator[bytes] | None:
-    """Return the chunks of standard input if `file` is "-", else None. Raises InvalidArgument for a terminal."""
+    """Return the chunks of `file` if it is a pipe or "-", else None. Raises InvalidArgument for a terminal as "-"."""
     if str(file) != "-":
-        return None
+        return _chunks_of(file) if file.is_fifo() else None
     if sys.stdin is None or sys.stdin.isatty():
         raise InvalidArgument("standard input is a terminal or closed: pipe the backup in, or name a file")
     return iter(lambda: read_some(sys.stdin.buffer, CHUNK_BYTES), b"")
+
+
+def _chunks_of(pipe: Path) -> Iterator[bytes]:
+    """Yield the contents of a named pipe, or of a shell's process substitution. Raises StorageError."""
+    try:
+        with pipe.open("rb") as source:
+            yield from iter(lambda: read_some(source, CHUNK_BYTES), b"")
+    except OSError as error:
+        raise StorageError(f"{pipe} can't be read: {error.strerror}: give a pipe or file that you may read") from None
 
 
 def read_some(source: BinaryIO, size: int) -> bytes:
@@ -52,7 +61,7 @@ def read_some(source: BinaryIO, size: int) -> bytes:
 def read_up_to(source: BinaryIO, size: int) -> bytes:
     """Return the first `size` bytes of `source`, or all of it if it is shorter."""
     data = bytearray()
-    while len(data) < size and (chunk := read_some(source, size - len(data))):
+    while len(data) < size and (chunk := read_some(source, min(size - len(data), CHUNK_BYTES))):
         data += chunk
     return bytes(data)
 

@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel
 
 from aegis_replication import Tls, command, sync
-from aegis_replication.cli import exit_codes
+from aegis_replication.cli import calls, exit_codes
 from aegis_replication.cli.target import Target
-from aegis_replication.errors import CommandFailed, OutcomeUnknown, PartlyApplied, Unavailable
+from aegis_replication.errors import CommandFailed, IncompatibleVersion, OutcomeUnknown, PartlyApplied, Unavailable
 from aegis_replication.storage_engine import Command, Query, ShardKey, StorageEngine, handles
 from aegis_replication.transport.certificates import Authority
 from tests.support.free_ports import addresses
@@ -114,6 +114,23 @@ def test_standard_input_may_have_any_unicode_encoding(aegis, serve, pipe):
         assert aegis("query", READ, '{"names": ["é"]}').json == {"é": 5}
 
 
+def test_oversized_standard_input_is_refused_before_it_is_read_to_its_end(aegis, pipe, monkeypatch):
+    monkeypatch.setattr(calls, "_INPUT_BYTES_MAX", 2**20)
+    pipe(bytes(2**21))
+
+    ran = aegis("call", ADD, "-", "--batch")
+
+    assert ran.code == exit_codes.USAGE
+    assert "over 1 MiB: divide it" in ran.err
+    assert sys.stdin.buffer.tell() == 2**20 + 1
+
+
+def test_schema_in_an_error_keeps_its_lines_and_tabs(aegis, monkeypatch):
+    monkeypatch.setattr(Target, "call", Mock(side_effect=IncompatibleVersion("restore this schema:\nt (\n\tv\x1b\n)")))
+
+    assert aegis("call", PAUSE).err == "aegis: restore this schema:\nt (\n\tv\\x1b\n)\n"
+
+
 @pytest.mark.parametrize(("data", "cause"), [(b"", "is empty"), (ONE.encode("cp1252"), "not UTF-8 at byte 13")])
 def test_unreadable_standard_input_is_refused_with_its_cause(aegis, pipe, data, cause):
     pipe(data)
@@ -133,6 +150,7 @@ def test_unreadable_standard_input_is_refused_with_its_cause(aegis, pipe, data, 
         (("call", f"{__name__}:Ballots.close"), "has no Command 'Ballots.close'"),
         (("query", f"{__name__}:Ballots.cast"), "use aegis call"),
         (("call", f"{__name__}:Ballots.cast", '{"ballot": {"name": 1}}'), "valid string - at `$.name` - at `$.ballot`"),
+        (("call", ADD, '{"counts": {"a": 1, "b": "x"}}'), "got `str` - at `$.counts['b']`"),
         (("call", "Add"), "request 'Add': name a method"),
         (("call", ADD, "--key", "a", "--batch"), "only one"),
         (("demo", "--state-machine", "absent.py:Votes"), "there is no file"),

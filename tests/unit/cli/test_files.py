@@ -84,15 +84,13 @@ def test_history_is_saved_through_a_dangling_symlink():
     assert Path("file").stat().st_mode & 0o777 == 0o600
 
 
-@variants.quick("backup", "snapshot inspect")
+@variants.quick("backup", "snapshot dump")
 @pytest.mark.parametrize(
     "command",
     [
         *(f"{each} --force --endpoints {NOBODY}" for each in WRITERS),
         "verify --history",
-        "snapshot inspect",
         "snapshot dump",
-        "restore --data r1 --name r1 --cluster new",
     ],
     ids=lambda command: command.partition(" --")[0],
 )

@@ -109,6 +109,21 @@ def test_piped_backup_is_verified_and_restored(served, piped, capfdbinary, repor
         assert db.get("k").value == b"v"
 
 
+@pytest.mark.posix("needs /dev/fd")
+@pytest.mark.parametrize("words", [RESTORE, INSPECT], ids=["restore", "inspect"])
+def test_process_substitution_is_read_like_standard_input(aegis, served, words):
+    served.put("k", "v")
+    served.backup("b")
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as sink:
+            sink.write(Path("b").read_bytes())  # it fits into the pipe
+
+        ran = aegis(*(f"/dev/fd/{reading}" if each == "-" else each for each in words))
+
+    assert ran.code == exit_codes.OK, ran.err
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("words", [RESTORE, INSPECT])
 def test_bad_input_is_refused_with_its_cause(aegis, served, piped, words):

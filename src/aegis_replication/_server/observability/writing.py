@@ -26,12 +26,13 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else _escape(each, "surrogatepass")[0].decode("ascii") for each in text)
 
 
-def print_stderr(line: str) -> None:
+def print_stderr(line: str, *, keeps_tabs: bool = False) -> None:
     """Write one escaped line to standard error. If the stream is closed, full or unread, drop the line."""
     stream = sys.stderr
     try:
         if stream is not None and _wait_writable(stream):
-            print(printable(line), file=stream, flush=True)
+            parts = line.split("\t") if keeps_tabs else [line]
+            print(*map(printable, parts), sep="\t", file=stream, flush=True)
     except OSError, ValueError:
         pass
 
