@@ -2,6 +2,8 @@
 
 import pytest
 
+from aegis_replication._core.consensus import internal
+from aegis_replication._core.consensus.slow_peers import REMEMBERED_MS
 from aegis_replication.storage.flush_policy import FlushPolicy
 from tests.support.raft_cluster import Cluster
 
@@ -40,6 +42,22 @@ def test_leader_survives_latency_spike_on_all_disks():
 
     assert (cluster.leaders, cluster["a"].term) == (["a"], term)
     assert entry.id in cluster.applied["a"]
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_leader_knows_for_a_while_that_its_commits_were_slow(names):
+    cluster = Cluster(names)
+    cluster.elect("a")
+    assert not internal.commits_slowly(cluster["a"])
+
+    cluster.propose()
+    run_with_slow_disks(cluster, 10, 500)
+    cluster.propose()
+    run_with_slow_disks(cluster, 1_200, 500)
+
+    assert internal.commits_slowly(cluster["a"])
+    cluster["a"]._state.now_ms += 2 * REMEMBERED_MS
+    assert not internal.commits_slowly(cluster["a"])
 
 
 @pytest.mark.parametrize(("flush_ms", "mode"), [(0.5, "inline"), (1.2, "aside"), (20, "aside")])

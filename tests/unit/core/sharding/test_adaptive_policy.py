@@ -53,6 +53,7 @@ class Model:
         print(f"seed {seed}")
         self.random, self.load, self.data = Random(seed), [], []
         self.history = []  # in bytes, like `data`
+        self.commits_slowly = False
         self.sites = {f"n{number}": Site(f"h{number}", f"z{number % zones}") for number in range(nodes)}
         self.reports = NodeReports(PERIOD_MS, 0)
         for node, site in self.sites.items():
@@ -70,6 +71,7 @@ class Model:
             told = replace(told, load=round(load), data_bytes=size, is_oversized=0 < catalog.split_bytes < size)
             history = int(amount(self.history, low, high))
             told = replace(told, history_bytes=history, has_long_history=history > 64 * MIB)
+            told = replace(told, commits_slowly=self.commits_slowly)
             if load > catalog.sharding.busy_requests:
                 told = replace(told, busy_token=middle(tuple(self.load), low, high))
             if placement.split:
@@ -250,6 +252,19 @@ def test_merge_that_might_trim_a_history_waits_ten_minutes():
     assert model.count == 2
 
     model.run(2 * 60_000 // PERIOD_MS)
+    assert model.count == 1
+
+
+def test_automatic_merge_waits_until_commits_are_quick_again():
+    model = Model(4)
+    model.data = [(0, 1, 100 * MIB)]
+    model.run(5)
+    model.data, model.commits_slowly = [], True
+
+    model.run(20)
+    assert model.count == 2
+    model.commits_slowly = False
+    model.run(10)
     assert model.count == 1
 
 
