@@ -19,6 +19,7 @@ python tests/golden/make_directory.py tests/golden/frames-13 13
 python tests/golden/make_directory.py tests/golden/frames-14 14
 python tests/golden/make_directory.py tests/golden/frames-15 15
 python tests/golden/make_directory.py tests/golden/frames-16 16
+python tests/golden/make_directory.py tests/golden/frames-17 17
 """
 
 import json

@@ -21,7 +21,6 @@ from aegis_replication.crdt import ORSet, PNCounter
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
 from tests.process import counting_engines, marked_counters
-from tests.support import variants
 from tests.support.copies import compare_replicas
 from tests.support.disk_extra import needs_rocksdict
 from tests.support.waiting import start_all
@@ -32,15 +31,13 @@ HUNG_SECONDS = 60.0
 SEED = 20261124
 HELD_BACK = "AEGIS_RAFT__FORMAT_HIGHEST"
 BEFORE = str(FORMAT_HIGHEST - 1)
-TOO_OLD = "965082f4"  # 0.8.0
+TOO_OLD = "d1752d1c"  # 0.10.0
 # The commit and the entry format of each release that can run beside this one.
 EARLIER = {
-    "0.9.0": ("64c22c53", 15),
-    "0.10.0": ("d1752d1c", 15),
     "0.11.0": ("8b5f385c", 16),
 }
 ENGINES = {"plain": "counting_engines:Plain", "transactional": "counting_engines:Transactional"}
-LAST = "0.10.0"  # the last release with the previous entry format
+LAST = "0.11.0"  # the last release with the previous entry format
 MACHINES = {"accounts": "sqlite_machine:accounts", "tables": "counting_tables:Tables", **ENGINES}
 
 
@@ -234,12 +231,11 @@ def replica_formats(cluster: LocalProcesses) -> set[int]:
     ("version", "kind", "shards"),
     [
         ("0.11.0", "tables", None),
-        ("0.10.0", "keys", None),
-        ("0.10.0", "keys", 3),
-        ("0.10.0", "accounts", None),
-        ("0.10.0", "plain", None),
-        ("0.10.0", "transactional", 3),
-        *variants.long(("0.9.0", "keys", 3), ("0.11.0", "keys", 3)),
+        ("0.11.0", "keys", None),
+        ("0.11.0", "keys", 3),
+        ("0.11.0", "accounts", None),
+        ("0.11.0", "plain", None),
+        ("0.11.0", "transactional", 3),
     ],
 )
 async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
@@ -266,7 +262,7 @@ async def test_clients_of_both_releases_keep_writing_through_a_rolling_upgrade(
             counting(cluster.url, kind, aegis.__version__, examples) as wait_for_new_client,
         ):
             # The second step for n1 is a rollback, which is possible for as long as n3 is old.
-            for name in ("n1", "n2", "n1", "n3", "n1") if version != "0.9.0" else sorted(cluster.nodes):
+            for name in ("n1", "n2", "n1", "n3", "n1"):
                 wait_for_old_client()
                 wait_for_new_client()
                 await until("all write the old format", lambda: replica_formats(cluster) == {old_format})

@@ -3,12 +3,8 @@
 from dataclasses import replace
 from typing import Any
 
-from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.engines.recordings import RecordedParticipant
-from aegis_replication._core.sharding import manager
-from aegis_replication._core.sharding.manager import Manager
 from aegis_replication.config.per_replica import ReplicaInfo
-from aegis_replication.log import FORMAT_PREVIOUS
 from aegis_replication.simulation.mutants.mutant import Patch, around
 from aegis_replication.sqlite._shards import write_check
 from aegis_replication.sqlite._shards.adoption import Adoption
@@ -16,8 +12,8 @@ from aegis_replication.sqlite._shards.faults import StrayRows
 from aegis_replication.sqlite._shards.halves import Halves
 from aegis_replication.sqlite._shards.written_rows import WrittenRows
 from tests.lifecycle.controls.control import Control, off
-from tests.lifecycle.plan import ENGINES, TIMEOUTS
-from tests.lifecycle.procedures.shards import REPAIR_NOTICED, ROLLBACK_KEPT
+from tests.lifecycle.plan import ENGINES
+from tests.lifecycle.procedures.shards import FAULT_FOUND, REPAIR_NOTICED
 from tests.lifecycle.workloads.tables import IDS_UNIQUE, OWN_ROWS_ONLY, ROWS_KEPT, SHARED_EQUAL
 
 
@@ -32,7 +28,7 @@ def _growing(patch: Patch, violates: str) -> Control:
 
 
 def _upgrading(patch: Patch, violates: str) -> Control:
-    """Return the control of a shard of the previous release, whose data breaks a rule."""
+    """Return the control of a shard without a declaration, whose data breaks a rule."""
     return Control(
         [patch],
         violates,
@@ -42,30 +38,12 @@ def _upgrading(patch: Patch, violates: str) -> Control:
         birth="found_with_shards",
         founders=2,
         shard_flags={"shards": 1, "strategy": "hash", "replication.replication_factor": 2},
-        raft=TIMEOUTS | {"format_highest": FORMAT_PREVIOUS},
     )
 
 
-def _losing_a_founder(patch: Patch) -> Control:
-    """Return the control of a new cluster with three shards, each of which lacks a member."""
-    flags = {"shards": 3, "strategy": "hash", "replication.replication_factor": 3}
-    plan = {"state_machine": ENGINES[2], "birth": "found_and_lose_third", "shard_flags": flags}
-    control = Control([patch], IDS_UNIQUE, "tables", "wait", **plan)
-    control.seeds = range(5, 11)
-    return control
-
-
-def _only_in_catalog(require_format: Any, raft: Raft, format_required: int) -> None:
-    if not raft.configuration.placement:
-        require_format(raft, format_required)
-
-
 CONTROLS = {
-    "scan_finds_no_stray_row": _upgrading(off(StrayRows, "count"), ROLLBACK_KEPT),
-    "format_isnt_held": _upgrading(off(Manager, "_hold_format"), ROLLBACK_KEPT),
+    "scan_finds_no_stray_row": _upgrading(off(StrayRows, "count"), FAULT_FOUND),
     "repair_causes_no_scan": _upgrading(around(Adoption, "repair", lambda _, __, handle: handle()), REPAIR_NOTICED),
-    "founded_in_previous_format": _losing_a_founder(Patch(manager, "FOUNDING_FORMAT", lambda _: FORMAT_PREVIOUS)),
-    "shards_await_absent_members": _losing_a_founder(around(Raft, "require_format", _only_in_catalog)),
     "pruning_deletes_own_rows": _growing(around(Halves, "prune", _prune_everything), ROWS_KEPT),
     "shards_count_the_same_ids": _growing(off(write_check, "turn_of", 0), IDS_UNIQUE),
     "committed_parts_are_dropped": _growing(off(RecordedParticipant, "_apply"), SHARED_EQUAL),

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import aegis_replication as aegis
 from aegis_replication.errors import CommandFailed, PartlyApplied, Unavailable
-from aegis_replication.log import FORMAT_HIGHEST
 from tests.lifecycle.clients.programs import Instance
 from tests.lifecycle.clients.workload import Workload
 from tests.lifecycle.loss import Loss
@@ -43,7 +42,7 @@ class Tables(Workload):
     def start(self) -> None:
         self._invoices: dict[int, Invoice] = {}  # by number
         self._prices: dict[int, int] = {}  # the position at which each version was acknowledged
-        self._torn_until = 0  # an earlier version may be in only some shards, after a recovery or in entry format 15
+        self._torn_until = 0  # an earlier version may be in only some shards, after a recovery
         for number in range(2):
             self.launch(f"clerk {number}", self._work)
 
@@ -76,28 +75,21 @@ class Tables(Workload):
 
     async def _add_price(self, db: aegis.Client) -> None:
         version, cluster = self.record.position(), self.op.cluster
-        if not self._has_new_format():  # each shard then applies it by itself
-            self._torn_until = version
         try:
             await db.call_all(AddPrice(version))
         except CommandFailed as error:
             prices = await db.query_all(Prices())
             if not (self._torn_until and len({*map(tuple, prices)}) > 1):
                 self.record.violate(SHARED_EQUAL, f"{error}; the shards have {prices}")
-            self.count("excused: prices refused because shards differ after a recovery or entry format 15")
+            self.count("excused: prices refused because shards differ after a recovery")
             return
         if cluster == self.op.cluster:
             self._prices[version] = self.record.position()
             self.count("prices")
 
-    def _has_new_format(self) -> bool:
-        """Return whether all running replicas have left the entry format in which nothing is checked."""
-        formats = {raft.configuration.format for node in self.op.members for raft in node.rafts.values()}
-        return formats == {FORMAT_HIGHEST} and "format_highest" not in self.op.plan.raft
-
     def _has_rules(self) -> bool:
         """Return whether every leader refuses a command that breaks a rule."""
-        return bool(self.op.sharding) and self._has_new_format() and all(node.home for node in self.op.members)
+        return bool(self.op.sharding) and all(node.home for node in self.op.members)
 
     async def _bill_another_tenant(self, db: aegis.Client) -> None:
         tenant, other = self.random.sample(TENANTS, 2)

@@ -126,7 +126,7 @@ def test_version_names_the_release_and_its_formats_on_one_line(aegis):
     (line,) = aegis("version").out.splitlines()
 
     assert line.startswith(f"aegis {__version__} (Python 3.")
-    assert line.endswith(", entry format 16, directory format 4, protocol 2)")
+    assert line.endswith(", entry format 17, directory format 4, protocol 2)")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A new cluster with `shard_by` takes no command before entry format 16, in which its rules hold."""
+"""A new cluster with `shard_by` has each row of its schema once, or is refused."""
 
 import pytest
 
