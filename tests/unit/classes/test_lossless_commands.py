@@ -120,6 +120,61 @@ def test_change_of_a_derived_attribute_is_refused_beside_an_outdated_one():
     assert "`total` would be lost" in Box(list[Cart], [Cart([1]), Cart([2])]).change(change).detail[1]
 
 
+@pytest.mark.parametrize("hint", [list[Cart], dict[int, Cart]])
+def test_change_of_a_new_objects_derived_attribute_is_refused(hint):
+    box = Box(hint, initial := hint())
+
+    def change(box):
+        (cart := Cart([5])).total = 0
+        box.held = [cart] if hint == list[Cart] else {1: cart}
+
+    assert "`total` would be lost" in box.change(change).detail[1]
+    box.assert_holds(initial)
+
+
+@dataclass
+class Queue:
+    carts: list[Cart]
+    length: int = field(init=False)
+
+    def __post_init__(self):
+        self.length = len(self.carts)
+        for cart in self.carts[1:]:
+            cart.total += 1  # a fee
+
+
+def test_new_object_may_derive_attributes_of_its_parts_that_become_outdated():
+    def change(box):
+        box.held = Queue([Cart([1]), Cart([2])])
+        box.held.carts.reverse()
+
+    assert Box(Queue | None, None).change(change) == "None"
+
+
+def test_new_object_does_not_hide_the_change_of_a_parts_derived_attribute():
+    def change(box):
+        (cart := Cart([5])).total = 0
+        box.held = Queue([cart])
+
+    assert "`total` would be lost" in Box(Queue | None, None).change(change).detail[1]
+
+
+def test_subclasses_of_a_stored_class_keep_their_post_init():
+    @dataclass
+    class Base:
+        def __post_init__(self, **options):
+            self.mark = options.get("mark")
+
+    class Marked(Base):
+        def __post_init__(self):
+            super().__post_init__(mark="mixin")
+
+    stored = dataclass(type("Stored", (Base,), {}))
+    Box(list[stored], [])
+
+    assert type("Form", (stored, Marked), {})().mark == "mixin"
+
+
 def test_new_object_with_an_outdated_attribute_may_equal_a_stored_one():
     def change(box):
         box.held.append(cart := Cart([]))
