@@ -259,15 +259,17 @@ class Calls:
     def _run(self, call: _Call, message: CallInstance) -> Generator[int, None, Reply | None]:
         """Run a command and log its effect, or return its refusal. Raises InvalidCommand or Unreadable."""
         leader, name = self._leader, message.class_name
-        cls, table = self.instances.classes.get(name), self.instances.tables.get(name)
-        if cls is None:
+        if (cls := self.instances.classes.get(name)) is None:
             raise InvalidCommand(f"{explain_missing(leader.node, name)}. Nothing was done")
+        while (table := self.instances.tables.get(name)) is not None and table.doubts and table.advance_check():
+            yield 1
         if table is not None and table.conflict:
             raise Unreadable(table.conflict)
         try:
             command = cls.decode_command(message.call)
         except Exception as error:
             raise cls.refusal_for(error) from None
+        findings = table.doubts.findings if table is not None and table.doubts else None
         newest = self._newest.get((name, message.key))
         draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
         state, base, base_clock_ms = draft.encoded, draft.encoded.token, draft.encoded.clock_ms
@@ -294,6 +296,8 @@ class Calls:
                 changes, draft.unlogged = [*draft.unlogged, *edits], []
             outcome = encode_query(result.detail if has_failed else result)
             meanings = self._meanings_for(cls, base, state, changes) if cls.meanings else {}
+            if findings:
+                meanings = meanings | {path: each | meanings.get(path, {}) for path, each in findings.items()}
             effect = self._effect_type(
                 name, message.key, base, token, draft.index, clock_ms, outcome, changes, has_failed, meanings
             )

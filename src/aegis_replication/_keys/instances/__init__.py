@@ -6,6 +6,7 @@ Reading order:
 2. `encoded`, `patches`: an instance as bytes, and how an effect changes them.
 3. `classes`: the interface to a user's class, which `_classes` implements.
 4. `table`, `state`: the instances of one class, and of all classes in a group.
+   `meanings`, `doubts`: whether a class would misread what another version of it has stored.
 5. `snapshots`: their stored form.
 6. `old_data`: the entry formats before effects, in which each replica runs each call.
 

@@ -125,8 +125,21 @@ Meanings: TypeAlias = dict[str, dict[str, str]]
 FIELDS_SUFFIX: Final = " (fields)"
 """The end of a path in Meanings whose names are the fields of an object."""
 
+DEFAULTS_SUFFIX: Final = " (defaults)"
+"""The end of a path in Meanings that has the defaults of an object's fields."""
+
 UNIONS_SUFFIX: Final = " (unions)"
 """The end of the path of a struct with `__only_in_unions__`. Only a class's readings have it, and no table."""
+
+CHECKED_SUFFIX: Final = " (checked)"
+"""The end of a path whose own record covers all stored values, since a check of the instances; see `doubts`."""
+
+ARRAY_LABEL: Final = "<array>"
+MAP_LABEL: Final = "<map>"
+"""What the alternatives of a union add to a path in place of a tag, if their parts could otherwise share a path.
+
+They have no parentheses, so that a node of 0.11.0 ignores such a record. It would compare it with both alternatives.
+"""
 
 
 class Effect(Message, frozen=True, tag=86):
