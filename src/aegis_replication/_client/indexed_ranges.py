@@ -1,7 +1,7 @@
 """The indexed collections of a client, whose indexes its snapshots include, and what it knows of their status."""
 
 from typing import Any, Final
-from weakref import WeakSet, ref
+from weakref import WeakKeyDictionary, ref
 
 from aegis_replication.state_machine.commands import prefix_end
 from aegis_replication.state_machine.index_commands import state_of
@@ -16,9 +16,12 @@ class KnownDefaults:
 
     def __init__(self) -> None:
         self.status: bytes | None = None  # the last status with which they were right
+        self.results: dict[int, bytes] = {}  # what the factories must give for that to hold
         self.checked: tuple[bytes, int] | None = None  # the build and the version of the record at the last check
+        self.checked_results: dict[int, bytes] = {}  # what the factories gave in that check
         self.claim: bytes | None = None  # their claim, as a write has last found it
-        self.views: WeakSet[Any] = WeakSet()  # the snapshots in which they were right
+        # The snapshots in which they were right, with the results of the factories.
+        self.views: WeakKeyDictionary[Any, dict[int, bytes]] = WeakKeyDictionary()
         self.revisions: dict[Any, int] | None = None  # those of the shards after that check
         self.marked: list[bytes] = []  # the keys of the records that it has accepted only for their marks
         self.refused: bytes | None = None  # the key of the record at which the last check has failed

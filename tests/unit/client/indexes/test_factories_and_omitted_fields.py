@@ -1,5 +1,6 @@
 """Lookups are right or refused if a default comes from a factory, or if a writer omits an indexed field."""
 
+from contextlib import nullcontext
 from dataclasses import field, make_dataclass
 from itertools import count
 from typing import Any, NotRequired, TypedDict
@@ -43,6 +44,7 @@ def struct(default: str, **options: Any) -> Any:
 
 FREE, PAID = struct("free", omit_defaults=True), struct("paid", omit_defaults=True)
 NEEDS_VALUE = "key 'old', which gets a field from its default_factory"
+FORMER_RESULT = "key 'old' under a former result of its default_factory"
 
 
 @pytest.fixture(autouse=True)
@@ -65,25 +67,41 @@ def refused(reason: str = "key 'old' under a former default") -> Any:
     return pytest.raises(aegis.IndexNotReady, match=reason)
 
 
+def varying() -> Any:
+    numbers = count()
+    return lambda: str(next(numbers))
+
+
 @one_group
 @pytest.mark.parametrize("style", WITH_FACTORY)
-async def test_lookups_are_refused_until_each_record_has_the_field_of_a_factory(db, style) -> None:
+async def test_constant_factory_lists_the_records_that_lack_its_field(db, style) -> None:
     await db.put("users/old", "[]" if style == "array" else "{}")
     await built(db, struct("paid", array_like=style == "array"))
-    users = users_of(db, WITH_FACTORY[style](lambda: "paid"))
+    (users,) = await built(db, kind := WITH_FACTORY[style](lambda: "paid"))
 
-    for call in users.build_indexes, lambda: users.find(plan="paid"), lambda: users.find(plan="other"):
+    await users.put("new", kind(plan="paid"))
+
+    assert await found(users, plan="paid") == ["new", "old"]
+
+
+@one_group
+@pytest.mark.parametrize("style", WITH_FACTORY)
+async def test_lookups_are_refused_until_each_record_has_the_field_of_a_varying_factory(db, style) -> None:
+    await db.put("users/old", "[]" if style == "array" else "{}")
+    users = users_of(db, WITH_FACTORY[style](varying()))
+
+    for call in users.build_indexes, lambda: users.find(plan="0"), lambda: users.find(plan="other"):
         with refused(NEEDS_VALUE):
             await call()
 
     async for each in users.scan():
         await users.cas(each.key, each.value, expect_version=each.version)
-    assert await found(users, plan="paid") == ["old"]
+    assert await found(users, plan=each.value.plan) == ["old"]
 
 
 @one_group
-async def test_record_that_lacks_the_field_of_a_factory_is_noticed_after_the_check(db) -> None:
-    (users,) = await built(db, WITH_FACTORY["dataclass"](lambda: "paid"))
+async def test_record_that_lacks_the_field_of_a_varying_factory_is_noticed_after_the_check(db) -> None:
+    (users,) = await built(db, WITH_FACTORY["dataclass"](varying()))
     assert await found(users, plan="paid") == []
 
     await db.put("users/old", "{}")
@@ -93,18 +111,85 @@ async def test_record_that_lacks_the_field_of_a_factory_is_noticed_after_the_che
             await call()
 
 
-@one_group
-async def test_record_that_lacks_an_object_with_a_factory_is_refused_but_not_one_that_lacks_its_constant(db) -> None:
-    inner = make_dataclass("Inner", [("plan", str, "free")])
-    kind = make_dataclass("User", [("inner", inner, field(default_factory=inner))])
+@pytest.mark.parametrize("scope", ["client", "transaction", "snapshot"])
+async def test_lookup_is_refused_once_a_factory_gives_another_result(db, scope) -> None:
+    days = ["monday"]
     await db.put("users/old", "{}")
-    users = db.collection("users/", kind, indexes=[Index("inner.plan")])
+    (users,) = await built(db, WITH_FACTORY["dataclass"](lambda: days[-1]))
 
-    with refused(NEEDS_VALUE):
-        await users.build_indexes()
+    async with nullcontext() if scope == "client" else getattr(db, scope)() as within:
+        source = users if within is None else users.within(within)
+        assert await found(source, plan="monday") == ["old"]
+        days.append("tuesday")
+        with refused(FORMER_RESULT):
+            await source.find(plan="tuesday")
 
-    await db.put("users/old", '{"inner": {}}')
+    await users.check_indexes(repair=True)
+    assert await found(users, plan="tuesday") == ["old"]
+
+
+@one_group
+async def test_class_with_another_constant_factory_is_refused(db) -> None:
+    await db.put("users/old", "{}")
+    (former,) = await built(db, WITH_FACTORY["struct"](lambda: "free"))
+
+    with refused(FORMER_RESULT):
+        await users_of(db, WITH_FACTORY["struct"](lambda: "paid")).find(plan="paid")
+    assert await found(former, plan="free") == ["old"]
+
+
+async def test_result_of_a_factory_is_recorded_so_that_later_clients_read_no_records(tmp_path, monkeypatch) -> None:
+    kind = WITH_FACTORY["dataclass"](lambda: "paid")
+    async with aegis.open(tmp_path / "data") as db:
+        await db.put("users/old", "{}")
+        await built(db, kind)
+    monkeypatch.delattr(DefaultsCheck, "_scan")
+
+    async with aegis.open(tmp_path / "data") as db:
+        await db.put("users/later", "{}")
+        (users,) = await built(db, kind)
+
+        assert await found(users, plan="paid") == ["later", "old"]
+
+
+@one_group
+async def test_only_the_factories_that_records_take_must_be_constant(db) -> None:
+    inner = make_dataclass("Inner", [("plan", str, "free"), ("id", str, field(default_factory=varying()))])
+    fields = [("inner", inner, field(default_factory=inner)), ("seen", str, field(default_factory=varying()))]
+    await db.put("users/old", '{"seen": "today"}')
+    users = db.collection("users/", make_dataclass("User", fields), indexes=[Index("inner.plan", "seen")])
+
     await users.build_indexes()
+
+    assert await users.count({"inner.plan": "free"}) == 1
+
+
+@one_group
+async def test_factory_that_derives_its_value_lists_the_records_that_lack_its_field(db) -> None:
+    derived = pydantic.Field(default_factory=lambda data: data["name"].upper())
+    await db.put("users/old", '{"name": "ada"}')
+
+    (users,) = await built(db, pydantic.create_model("User", name=(str, ...), plan=(str, derived)))
+
+    assert await found(users, plan="ADA") == ["old"]
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_lookup_of_an_excluded_field_is_refused_once_its_factory_gives_another_result(db, in_transaction) -> None:
+    days = ["monday"]
+    kind = pydantic.create_model("User", plan=(str, pydantic.Field(default_factory=lambda: days[-1], exclude=True)))
+    (users,) = await built(db, kind)
+    assert await found(users, plan="monday") == []
+    for key in "first", "old":
+        async with db.transaction() if in_transaction else nullcontext() as tx:
+            await (users.within(tx) if tx else users).put(key, kind())
+    await users.build_indexes()
+    assert await found(users, plan="monday") == ["first", "old"]
+
+    days.append("tuesday")
+
+    with refused("former result"):
+        await users.find(plan="tuesday")
 
 
 @one_group
@@ -135,7 +220,7 @@ async def test_field_of_a_factory_under_a_former_alias_does_not_count_as_missing
 
 @one_group
 async def test_record_that_lacks_the_field_of_a_factory_is_refused_if_a_union_has_two_names_for_it(db) -> None:
-    plan = [("plan", str, msgspec.field(default_factory=lambda: "paid"))]
+    plan = [("plan", str, msgspec.field(default_factory=varying()))]
     kind = msgspec.defstruct("User", plan, tag=True) | msgspec.defstruct("Team", plan, tag=True, rename="upper")
     await db.put("users/old", '{"type": "User"}')
     users = users_of(db, kind)
@@ -143,8 +228,8 @@ async def test_record_that_lacks_the_field_of_a_factory_is_refused_if_a_union_ha
     with refused(NEEDS_VALUE):
         await users.build_indexes()
 
-    await users.put("old", await users.get("old"))
-    assert await found(users, plan="paid") == ["old"]
+    await users.put("old", user := await users.get("old"))
+    assert await found(users, plan=user.plan) == ["old"]
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

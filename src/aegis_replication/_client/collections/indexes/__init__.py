@@ -16,4 +16,5 @@ Read the modules in this order:
    those to a page, and `uses` validates them at a commit, as `stale` does for the entries that were skipped.
 5. Maintenance. `maintenance`: building, checking and dropping. `builds` takes one index through its states, `repairs`
    indexes its marked records, with `findings` and `doubts`, and `cleanup` removes stale entries.
+6. Records that lack an indexed field: `defaults`, with `recorded_defaults` and `factories`.
 """

@@ -7,7 +7,7 @@ that by the new status.
 A class that stores such records *claims* the key instead, once for all of its writes, which are conditional on that.
 Another class revokes the claim before it reads the records, so the next such write must claim again, with a new status.
 
-Only a constant can be listed. With a factory, the check passes only if every record has the field.
+The defaults include the present result of each factory that some record takes; see `factories`.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -16,10 +16,18 @@ from functools import partial
 from typing import Final, NoReturn
 
 from aegis_replication._client.collections.indexes.cleanup import finish_later, run_shared
-from aegis_replication._client.collections.indexes.doubts import may_take_default, takes_factory
+from aegis_replication._client.collections.indexes.doubts import may_take_default
+from aegis_replication._client.collections.indexes.factories import VARYING, Results, are_current, joined, results_for
 from aegis_replication._client.collections.indexes.findings import examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.recorded_defaults import CHECKED, is_claim, is_claim_of, recorded_in
+from aegis_replication._client.collections.indexes.recorded_defaults import (
+    claim_presumed,
+    claimed_results,
+    is_claim,
+    item_of,
+    recorded_in,
+    recorded_results,
+)
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads, Source
 from aegis_replication._client.indexed_ranges import KnownDefaults
@@ -32,6 +40,8 @@ from aegis_replication.state_machine.message import contains
 STEP_RECORDS: Final = 1_000
 RECORDED_MAX: Final = 8
 
+_FACTORY_ADVICE: Final = "put each such record again, or give the field a constant default and repair the index"
+
 
 class DefaultsCheck:
     """The check of one built index for its class. All collections of the client with these defaults share `known`."""
@@ -41,10 +51,13 @@ class DefaultsCheck:
         known = index.known.defaults
         self.known = known.get(index.defaults) or known.setdefault(index.defaults, KnownDefaults())
         self._marked: list[bytes] = []  # the keys of the unlisted records that the current run has found marked
+        self._results: Results = {}  # of the factories that the records of the current run take
 
     def has_passed(self, status: bytes | None) -> bool:
         """Return whether the check is known to pass at `status`. One without a seal recurs, and so proves nothing."""
-        return self.known.status == status and has_seal(status)
+        known = self.known
+        is_same = known.status == status and has_seal(status)
+        return is_same and (not known.results or are_current(self._index, known.results))
 
     @property
     def _registry(self) -> Registry:
@@ -58,8 +71,8 @@ class DefaultsCheck:
             return
         deadline = self._client.dispatcher.deadline(timeout)
         stored = await LiveReads(self._client, deadline).get(index.defaults_key)
-        if self._passes(status, stored) and not known.marked:
-            known.status = status
+        if (results := self._passing_results(status, stored)) is not None and not known.marked:
+            known.status, known.results = status, results
             return
         # Concurrent calls share the check, and it outlasts their timeouts.
         for _ in range(2):  # the first check may have begun before the index had `status`
@@ -73,26 +86,31 @@ class DefaultsCheck:
                 raise known.error.with_traceback(None)
             if self.has_passed(status):
                 return
+        self._require_current(known.results)
 
     async def require_in(self, view: Snapshot, status: bytes) -> None:
         """Raise IndexNotReady unless the check passes in `view`, where the index has `status`."""
         index, known = self._index, self.known
-        if view in known.views:
+        if (results := known.views.get(view)) is not None and are_current(index, results):
             return
         stored = await view.get(index.defaults_key)
-        if index.defaults not in recorded_in(stored) and not self._has_checked_before(view, _stamp(status, stored)):
+        if (results := recorded_results(index, stored)) is None and self._has_checked_before(view, status, stored):
+            results = known.checked_results
+        if results is None:
             current = await self._reads.get_many([index.status_keys[0], index.defaults_key])
             if current[0] and _stamp(current[0].value, current[1]) == _stamp(status, stored):
                 await self.require(status, None)  # this spares later snapshots their scans, if the user may write
+            self._results = {}
             cursor: bytes | None = index.records[0]  # a record may have been repaired or replaced since the snapshot
             while cursor is not None:
                 _, cursor = await self._scan(view, cursor, None)
-        known.views.add(view)
+            self._require_current(results := self._results)
+        known.views[view] = results
 
-    def _has_checked_before(self, view: Snapshot, stamp: tuple[bytes, int]) -> bool:
-        """Return whether this client's last check had `stamp`, and had ended when `view` was taken."""
+    def _has_checked_before(self, view: Snapshot, status: bytes, stored: KeyValue | None) -> bool:
+        """Return whether this client's last check still holds, and had ended when `view` was taken."""
         known, taken = self.known, view._revisions()
-        if known.checked != stamp or known.marked or known.revisions is None:
+        if not self._has_checked(status, stored) or known.marked or known.revisions is None:
             return False
         return all(taken.get(shard, -1) >= revision for shard, revision in known.revisions.items())
 
@@ -102,12 +120,15 @@ class DefaultsCheck:
         status, stored = await self._reads.get_many([index.status_keys[0], index.defaults_key])
         if status is None:
             return
-        self._marked = []
-        if not self._passes(status.value, stored):
+        passing = self._passing_results(status.value, stored)
+        self._marked, self._results = [], passing or {}
+        if passing is None:
             start, end = index.records
             if known.refused is not None:  # so that a refused program doesn't read all records for each call
                 await self._require_listed(self._reads, await self._reads.get_many([known.refused]))
-            if stored and is_claim(stored) and not is_claim_of(index, stored):
+            if (claimed := claimed_results(index, stored)) is not None:  # its writers continue during the check
+                self._results = joined([self._results, claimed])
+            elif stored and is_claim(stored):
                 stored = await self._revoke(stored)
             total, done = await self._reads.count(start=start, end=end), 0
             end = await self._reads.end_of_keys(start=start, end=end)  # ascending keys could outrun the check
@@ -116,21 +137,36 @@ class DefaultsCheck:
                 count, cursor = await self._scan(self._reads, cursor, end)
                 yield (done := done + count), max(done, total)
             marks = await self._registry.read()
+            self._require_current(self._results)
             known.checked, known.revisions = _stamp(status.value, stored), marks.revisions if marks else None
+            known.checked_results = self._results
         elif known.marked:  # a repair by another class may have cleared their marks
             await self._require_listed(self._reads, await self._reads.get_many(known.marked))
         known.status, known.refused, known.marked = status.value, None, [*self._marked]
-        if index.defaults not in (recorded := recorded_in(stored)) and not known.marked:
-            record = partial(self._record, [*recorded, index.defaults][-RECORDED_MAX:], status.value, stored)
+        known.results = self._results
+        if recorded_results(index, stored) is None and not known.marked:
+            items = [*recorded_in(stored), item_of(index, self._results)][-RECORDED_MAX:]
+            record = partial(self._record, items, status.value, stored)
             if records_later:  # a lookup must not wait for a write
                 finish_later(self._client, index.defaults_key, record)
             else:
                 with suppress(PermissionDenied, DiskFull):
                     await record()
 
-    def _passes(self, status: bytes, stored: KeyValue | None) -> bool:
-        """Return whether any client has recorded these defaults in `stored`, or this one has checked them since."""
-        return self._index.defaults in recorded_in(stored) or self.known.checked == _stamp(status, stored)
+    def _passing_results(self, status: bytes, stored: KeyValue | None) -> Results | None:
+        """Return the results with which any client has recorded these defaults, or this one has checked them since."""
+        recorded = recorded_results(self._index, stored)
+        return self.known.checked_results if recorded is None and self._has_checked(status, stored) else recorded
+
+    def _has_checked(self, status: bytes, stored: KeyValue | None) -> bool:
+        """Return whether this client's last check holds for `status`, `stored` and the factories' present results."""
+        return self.known.checked == _stamp(status, stored) and are_current(self._index, self.known.checked_results)
+
+    def _require_current(self, results: Results) -> None:
+        """Raise IndexNotReady if a factory no longer gives the result for which the records were checked."""
+        if not are_current(self._index, results):
+            problem = "can't list the records that get a field from a default_factory whose result changes"
+            raise IndexNotReady(f"{self._index} {problem}: {_FACTORY_ADVICE}")
 
     async def _revoke(self, claim: KeyValue) -> KeyValue | None:
         """End another class's claim, and return the new item of `defaults_key`. Raises IndexNotReady if that fails."""
@@ -167,9 +203,11 @@ class DefaultsCheck:
         """
         index = self._index
         lacking = [each for each in records if each and may_take_default(index, each.value)]
-        if made := next((each for each in lacking if takes_factory(index, each)), None):
-            advice = "put each such record again, or give the field a constant default"
-            self._refuse(source, made, "can't list key {}, which gets a field from its default_factory", advice)
+        results = {each.key: results_for(index, each) for each in lacking}
+        if varying := next((each for each in lacking if VARYING in results[each.key].values()), None):
+            problem = "can't list key {}, which gets a field from its default_factory, whose result changes"
+            self._refuse(source, varying, problem, _FACTORY_ADVICE)
+        self._results = joined([self._results, *results.values()])
         if not (suspects := await self._unlisted(source, lacking)):
             return
         if marks := await self._registry.read(since=source._revisions() if isinstance(source, Snapshot) else None):
@@ -182,6 +220,9 @@ class DefaultsCheck:
         status, *current = await source.get_many([index.status_keys[0], *[each.key for each in suspects]])
         for before, now in zip(suspects, current, strict=True):
             if status and now and now.version == before.version:
+                if results[now.key]:
+                    advice = "put each such record again, or call check_indexes(repair=True) if the new result is final"
+                    self._refuse(source, now, "lists key {} under a former result of its default_factory", advice)
                 advice = "restore that default, or call check_indexes(repair=True) once all programs have the new one"
                 self._refuse(source, now, "lists key {} under a former default of a field that it lacks", advice)
 
@@ -206,9 +247,9 @@ class DefaultsCheck:
             await self._registry.write([Put(index.defaults_key, b" ".join(recorded))], unchanged)
 
 
-def presumed_claim(client: IndexClient, index: StoredIndex) -> Condition:
-    """Return the condition that this class still has its claim."""
-    return Condition(index.defaults_key, DefaultsCheck(client, index).known.claim or CHECKED + index.defaults)
+def presumed_claim(client: IndexClient, index: StoredIndex, results: Results) -> Condition:
+    """Return the condition that this class still has its claim, for a write that lists a record under `results`."""
+    return Condition(index.defaults_key, claim_presumed(index, DefaultsCheck(client, index).known.claim, results))
 
 
 def _stamp(status: bytes, stored: KeyValue | None) -> tuple[bytes, int]:

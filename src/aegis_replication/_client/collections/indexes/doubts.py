@@ -1,6 +1,5 @@
 """Which stored values another version of the program might read differently. A repair leaves those marked."""
 
-from contextlib import suppress
 from enum import Enum
 from typing import Any
 
@@ -23,7 +22,7 @@ def may_be_record(index: StoredIndex, invalid: KeyValue) -> bool:
             return False
     if not index.schema.is_json:
         return True
-    if isinstance(parsed := _parsed(invalid.value), dict):
+    if isinstance(parsed := parsed_json(invalid.value), dict):
         return not parsed or not {*map(_plain, parsed)}.isdisjoint(map(_plain, index.fields[0].siblings))
     return isinstance(parsed, list)
 
@@ -33,7 +32,7 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
     fields = [each for each in index.fields if each.has_enums]
     if not (fields and index.schema.is_json and index.entry_if_valid(stored)):
         return False
-    record, parsed = index.schema.value(stored), _parsed(stored.value)
+    record, parsed = index.schema.value(stored), parsed_json(stored.value)
     for field in fields:
         member, value = field.read(record), field.read(parsed)
         if (
@@ -47,7 +46,7 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
 
 def may_take_default(index: StoredIndex, data: bytes) -> bool:
     """Return False if a record is known to have each indexed field that has a default."""
-    parsed = _parsed(data) if index.schema.is_json else None
+    parsed = parsed_json(data) if index.schema.is_json else None
     return any(field.defaults and not field.is_in(parsed) for field in index.fields)
 
 
@@ -59,19 +58,7 @@ def may_need_other_entry(index: StoredIndex, stored: KeyValue | None) -> bool:
     return entry is None or index.may_hold_defaults((entry, entry + b"\0"))
 
 
-def takes_factory(index: StoredIndex, stored: KeyValue) -> bool:
-    """Return whether a record gets an indexed value from a factory. Any read may give another, so no entry lists it."""
-    if not (index.has_factory and (entry := index.entry_if_valid(stored))):
-        return False
-    schema, parsed = index.schema, _parsed(stored.value) if index.schema.is_json else None
-    if schema.is_json and any(each.may_take_factory(parsed) for each in index.fields):
-        with suppress(InvalidValue):  # a record that a new write wouldn't change has all that it can have
-            if _parsed(schema.encode(stored.key, schema.value(stored))) != parsed:
-                return True
-    return entry != index.entry_if_valid(stored)
-
-
-def _parsed(data: bytes) -> Any:
+def parsed_json(data: bytes) -> Any:
     """Return a JSON value as dicts and lists; None if it isn't JSON."""
     try:
         return msgspec.json.decode(data)

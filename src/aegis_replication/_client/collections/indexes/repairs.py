@@ -4,12 +4,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._client.collections.indexes.doubts import (
-    has_fallback,
-    may_be_record,
-    may_take_default,
-    takes_factory,
-)
+from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record, may_take_default
+from aegis_replication._client.collections.indexes.factories import are_current, joined, results_for
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.recorded_defaults import (
@@ -148,6 +144,8 @@ class Repair:
     async def _index_in(self, keys: list[bytes], are_marked: bool, tx: Transaction) -> Findings:
         """Add the missing entries of the records at `keys`, and return the findings."""
         index, records = self._index, await tx.get_many(keys)
+        # The factories are called before and after the entries are computed, in case their results change meanwhile.
+        lacking = {each.key: results_for(index, each) for each in self._lacking_fields(records)}
         found = await examine(tx, index, records, self._lacking, are_marked=are_marked)
         if self._is_dry:
             return found
@@ -157,10 +155,10 @@ class Repair:
             await make_others_check(tx, index)
         for key, entry in found.missing.items():
             await tx.put(entry, index.value_of(key))
-        kept = {*found.duplicates, *found.invalid}
-        if lacking := [each for each in self._lacking_fields(records) if each.key not in kept]:
-            is_listed = not any(takes_factory(index, each) for each in lacking)
-            self.has_other_defaults |= await withdraw_other_defaults(tx, index, keeps_own=is_listed)
+        if listed := lacking.keys() - found.duplicates.keys() - found.invalid.keys():
+            results = joined(lacking[key] for key in listed)
+            is_listed = are_current(index, results)
+            self.has_other_defaults |= await withdraw_other_defaults(tx, index, results if is_listed else None)
         return found
 
     def _lacking_fields(self, records: Sequence[KeyValue | None]) -> list[KeyValue]:
