@@ -177,6 +177,11 @@ class JobEnding(JobClaim):
             convert_settled(error, lambda result: None)
             raise
 
+    def _fitting(self, write: Put | Delete) -> Put | Delete:
+        """Return `write`, or its bare form if the nodes would refuse its size. A transaction gets no second try."""
+        bytes_max = self._queue.dispatcher.exchange.links.value_bytes()
+        return self._bare(write) if isinstance(write, Put) and len(write.value) > bytes_max else write
+
     def _bare(self, write: Put | Delete) -> Put | Delete:
         """Return `write` with the smallest value that holds the job."""
         if isinstance(write, Delete) or (self._body.is_unique and write.key == self._queue.keys.unique(self.id)):

@@ -237,6 +237,19 @@ async def test_last_attempt_counts_only_if_a_worker_has_begun_it(cluster, db):
 
 @pytest.mark.long
 @story()
+async def test_transaction_retries_and_buries_a_job_at_the_size_limit(cluster, db):
+    queue = db.queue("q", str, backoff=0)
+    await queue.put("x" * (KeyValueLimits().value_bytes - 26), id="a")
+
+    async with db.transaction() as tx:
+        await queue.within(tx).retry(await queue.get(timeout=1))
+    async with db.transaction() as tx:
+        await queue.within(tx).bury(await queue.get(timeout=1), "it has failed twice")
+
+    assert [each.attempts async for each in queue.dead_letters()] == [2]
+
+
+@story()
 async def test_job_at_the_size_limit_runs_only_as_often_as_its_attempts_allow(cluster, db):
     queue = db.queue("q", str, visibility=1, attempts=2)
     await queue.put("x" * (KeyValueLimits().value_bytes - 26), id="a")
