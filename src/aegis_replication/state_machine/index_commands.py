@@ -34,7 +34,9 @@ SEALED, MARKED = b"s", b"m"
 A seal follows the state: bytes that no other seal has. SEALED always has one, and MARKED after a SealWithMarks.
 """
 
-_STATUS_KEY: Final = re.compile(re.escape(ROOT) + rb"(?:[^\0]|\0\xff)*\0[^\0]+\0[0-7]")
+_BASE: Final = re.escape(ROOT) + rb"(?:[^\0]|\0\xff)*\0[^\0]+\0"
+_STATUS_KEY: Final = re.compile(_BASE + rb"[0-7]")
+_DEFAULTS_KEY: Final = re.compile(_BASE + rb"defaults")
 
 
 def root_of(prefix: bytes) -> bytes:
@@ -56,6 +58,11 @@ def status_keys_of(prefix: bytes, name: bytes) -> list[bytes]:
 def is_status_key(key: bytes) -> bool:
     """Return whether `key` is a status key of any index."""
     return _STATUS_KEY.fullmatch(key) is not None
+
+
+def is_defaults_key(key: bytes) -> bool:
+    """Return whether `key` holds the defaults for which any index is complete."""
+    return _DEFAULTS_KEY.fullmatch(key) is not None
 
 
 def state_of(status: bytes | None) -> bytes:

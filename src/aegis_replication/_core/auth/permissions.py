@@ -29,6 +29,7 @@ from aegis_replication.state_machine._sql_query import SQL_PREFIX
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, LeaseKeys, Leases
+from aegis_replication.state_machine.index_commands import is_defaults_key
 from aegis_replication.state_machine.message import NO_KEYS, Message
 from aegis_replication.state_machine.own import ENVELOPE_PREFIXES
 
@@ -140,8 +141,19 @@ class Permissions:
             return _check_session(rights, session, sequence) or _check_owner(rights, command.owner)
         # Readers may open sessions: their transactions are validated by batches of conditions.
         if lacking := _missing_role_for_keys(rights, command) if rights.read.prefixes else "write on any keys":
-            return _denial_for(rights, lacking)
+            return _denial_for(rights, lacking)._replace(is_failure=not _records_defaults(rights, command))
         return _check_session(rights, session, sequence) or _check_transactions(rights, command)
+
+
+def _records_defaults(rights: Rights, command: Message | None) -> bool:
+    """Return whether a command writes only the defaults of an index that the user may read.
+
+    A client doesn't know its roles, so that of a reader tries this after it has checked the index.
+    """
+    touched = NO_KEYS if command is None else command.footprint()
+    if touched.cleared or touched.scanned or not touched.written:
+        return False
+    return all(map(is_defaults_key, touched.written)) and all(map(rights.read.has, (*touched.written, *touched.read)))
 
 
 def _check_query(rights: Rights, query: bytes) -> Denial | None:

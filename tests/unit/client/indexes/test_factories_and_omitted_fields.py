@@ -374,6 +374,24 @@ async def test_reader_does_not_scan_the_snapshots_that_follow_its_check(tmp_path
             assert await found(users.within(view), plan="paid") == []
 
 
+@pytest.mark.parametrize("shards", [{}, {"shards": 3}], ids=["one group", "shards"])
+async def test_readers_attempt_to_record_its_defaults_is_no_audited_failure(tmp_path, caplog, shards) -> None:
+    async with aegis.open(tmp_path / "data", **shards) as db:
+        (former,) = await built(db, FREE)
+        before = await db.get(key := former._indexes.declared[0].defaults_key)
+        await db.add_user("root", "admin")
+        token = await db.add_user("reader", "read")
+
+    async with aegis.open(tmp_path / "data", token=token, **shards) as db:
+        await built(db, PAID)
+        assert await db.get(key) == before
+        assert "denied" not in caplog.text
+
+        with pytest.raises(aegis.PermissionDenied):
+            await db.batch().put(key, "").put("users/1", "{}").commit()
+        assert "denied" in caplog.text
+
+
 async def test_reader_is_refused_while_another_class_may_omit_the_field(tmp_path) -> None:
     async with aegis.open(tmp_path / "data") as db:
         (former,) = await built(db, FREE)
