@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from aegis_replication import AegisError, InvalidArgument, sync
+from aegis_replication import InvalidArgument, sync
 from tests.support import served_group_lab, variants
 from tests.support.instance_lab import Account
 
@@ -15,7 +15,6 @@ story = partial(served_group_lab.story, auto_rebalance=False)
 WRITES = {
     "put": lambda db: db.put("k", "1"),
     "put with a ttl": lambda db: db.put("k", "1", ttl=999),
-    "collection": lambda db: db.collection("", int).put("k", 1),
     "delete": lambda db: db.delete("k"),
     "take": lambda db: db.take("k"),
     "cas": lambda db: db.cas("k", "1", expect="1"),
@@ -27,51 +26,90 @@ WRITES = {
     "transact": lambda db: db.transact(lambda inner: inner.put("k", "1")),
 }
 READS = (lambda tx: tx.get("k"), lambda tx: tx.count(prefix="k"))
-ERROR = r"within\(tx\).*writes through the client remain.*b'k'"
+ERROR = r"key b'k' through the client.*within\(tx\)"
+
+NEED_WITHIN = {
+    "put": lambda db: db.collection("c/", int).put("k", 1),
+    "cas": lambda db: db.collection("c/", int).cas("k", 1, expect_version=0),
+    "update": lambda db: db.collection("c/", dict).update("k", set={"a": 1}),
+    "delete": lambda db: db.collection("c/", int).delete("k"),
+    "take": lambda db: db.collection("c/", int).take("k"),
+    "touch": lambda db: db.collection("c/", int).touch("k", 9),
+    "increment": lambda db: db.collection("c/", int).increment("k"),
+    "delete_range": lambda db: db.collection("c/", int).delete_range(all_keys=True),
+    "queue": lambda db: db.queue("q", int).put(1),
+}
 
 
 def now():
     return asyncio.get_running_loop().time()
 
 
+@story
+async def test_transact_refuses_a_write_of_a_collection_or_queue_without_within(cluster, db):
+    async def work(write, tx):
+        await write(db)
+
+    for write in NEED_WITHIN.values():
+        with pytest.raises(InvalidArgument, match=r"inside transact.*within\(tx\)"):
+            await db.transact(partial(work, write))
+
+    assert await db.count() == 0
+
+
+def test_blocking_transact_refuses_a_write_of_a_collection_or_queue_without_within():
+    with sync.open() as db:
+        for write in NEED_WITHIN.values():
+            with pytest.raises(InvalidArgument, match="inside transact"):
+                db.transact(lambda tx, write=write: write(db))
+
+        assert db.count() == 0
+
+
+@story
+async def test_collection_may_be_written_by_another_task_or_client_or_after_the_commit(cluster, db):
+    async def work(tx):
+        await asyncio.create_task(visits.increment("k"))
+        await cluster.client().collection("visits/", int).increment("k")
+        await tx.commit()
+        return await visits.increment("k")
+
+    visits = db.collection("visits/", int)
+
+    assert await db.transact(work) == 3
+
+
 @pytest.mark.long
 @story
-async def test_transact_stops_after_two_attempts_aborted_by_its_own_client_writes(cluster, db):
+async def test_transact_refuses_a_direct_write_of_a_key_that_it_has_read(cluster, db):
     async def work(read, write, runs, tx):
         runs.append(now())
-        await db.put("k", "1")
         await read(tx)
         await asyncio.gather(write(db))
-        await tx.put("log", "1")
 
+    version = await db.put("k", "1")
     for read in READS:
         for name, write in WRITES.items():
-            with pytest.warns(RuntimeWarning, match="within"), pytest.raises(InvalidArgument, match=ERROR):
+            with pytest.raises(InvalidArgument, match=ERROR):
                 await db.transact(partial(work, read, write, runs := []))
 
-            assert len(runs) == 2, name
-            assert now() - runs[1] < 0.5, "a write waited for its own transaction's reservation"
-    assert await db.get("log") is None
+            assert len(runs) == 1, name
+    assert (await db.get("k")).version == version
 
 
 @variants.quick("put with a ttl")
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_blocking_transact_warns_of_direct_writes_and_stops_after_two_attempts(write):
+def test_blocking_transact_refuses_a_direct_write_of_a_key_that_it_has_read(write):
     def work(tx):
-        runs.append(db.put("k", "1"))
         tx.count(prefix="k")
         write(db)
-        tx.put("log", "1")
 
-    runs = []
-    with (
-        sync.open() as db,
-        pytest.warns(RuntimeWarning, match="work wrote.*within") as warned,
-        pytest.raises(InvalidArgument, match=ERROR),
-    ):
-        db.transact(work)
+    with sync.open() as db:
+        version = db.put("k", "1")
+        with pytest.raises(InvalidArgument, match=ERROR):
+            db.transact(work)
 
-    assert (len(runs), warned[0].filename) == (2, __file__)
+        assert db.get("k").version == version
 
 
 @pytest.mark.long
@@ -108,54 +146,7 @@ async def test_direct_write_of_another_key_keeps_the_transactions_reservation(cl
 
 @pytest.mark.long
 @story
-async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster, db):
-    async def work(tx):
-        await tx.get_many(["k", "other"])
-        await db.increment("k")
-
-    with pytest.raises(RuntimeWarning):
-        await db.transact(work)
-
-    assert (await db.get("k")).value == b"1"
-
-
-@pytest.mark.long
-@story
-async def test_transact_raises_the_second_attempts_error_after_direct_writes(cluster, db):
-    async def work(tx):
-        await tx.get_many(["k", "other"])
-        raise LookupError(await db.increment("k"))
-
-    with pytest.warns(RuntimeWarning), pytest.raises(LookupError, match="2"):
-        await db.transact(work)
-
-
-@pytest.mark.long
-@story
-async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remain(cluster, db):
-    async def slow(tx):
-        await tx.increment("k")
-        await db.increment("k")
-        await asyncio.sleep(2.1)
-
-    async def stuck(tx):
-        await tx.increment("k")
-        await db.increment("k")  # the first write waits for the confirmation of the read
-        cluster.delays = (object,)
-        await db.increment("k")
-
-    for work in (slow, stuck):
-        began = now()
-        with pytest.warns(RuntimeWarning), pytest.raises(AegisError, match="through the client remain") as raised:
-            await db.transact(work, timeout=2)
-
-        assert now() - began < 2.5
-        assert "That concerns only the transaction" in str(raised.value)
-
-
-@pytest.mark.long
-@story
-async def test_writes_from_other_tasks_or_clients_or_to_other_keys_do_not_warn(cluster, db):
+async def test_writes_from_other_tasks_or_clients_or_to_other_keys_are_allowed(cluster, db):
     requests, other, runs = asyncio.Queue(), cluster.client(), []
 
     async def serve():
@@ -178,7 +169,7 @@ async def test_writes_from_other_tasks_or_clients_or_to_other_keys_do_not_warn(c
 
 
 @pytest.mark.long
-async def test_writes_after_the_function_returns_or_commits_do_not_warn(aegis_cluster):
+async def test_writes_after_the_function_returns_or_commits_are_allowed(aegis_cluster):
     db, has_ended = aegis_cluster.client(), asyncio.Event()
 
     async def later():
@@ -200,7 +191,7 @@ async def test_writes_after_the_function_returns_or_commits_do_not_warn(aegis_cl
 
 
 @pytest.mark.long
-def test_writes_from_another_thread_or_to_an_instance_do_not_warn():
+def test_writes_from_another_thread_or_to_an_instance_are_allowed():
     def work(tx):
         runs.append(tx.increment("k"))
         if len(runs) == 1:
