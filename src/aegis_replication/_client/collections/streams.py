@@ -73,7 +73,7 @@ class CollectionMirror[T, K = str](Mapping[K, T]):
     def items(self) -> ItemsView[K, T]:
         """Return a copy of the keys and objects, in key order."""
         schema = self._schema
-        return {schema.short_key(key): schema.decode(key, data) for key, data in self._mirror.items()}.items()
+        return {schema.short_key(key): schema.read(key, data) for key, data in self._mirror.items()}.items()
 
     def values(self) -> ValuesView[T]:
         """Return a copy of the objects, in key order."""
@@ -83,7 +83,7 @@ class CollectionMirror[T, K = str](Mapping[K, T]):
         name = self._schema.whole_key(key)
         if (data := self._mirror.get(name)) is None:
             raise KeyError(key)
-        return self._schema.decode(name, data)
+        return self._schema.read(name, data)
 
     def __contains__(self, key: object) -> bool:
         try:

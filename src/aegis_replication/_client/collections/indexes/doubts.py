@@ -32,7 +32,7 @@ def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
     fields = [each for each in index.fields if each.has_enums]
     if not (fields and index.schema.is_json and index.entry_if_valid(stored)):
         return False
-    record, parsed = index.schema.value(stored), parsed_json(stored.value)
+    record, parsed = index.schema.decode(stored.key, stored.value), parsed_json(stored.value)
     for field in fields:
         member, value = field.read(record), field.read(parsed)
         if (

@@ -1,0 +1,290 @@
+"""The stored fields that a collection's type doesn't declare, such as those of a newer class.
+
+They belong to the object that was read from them, and are stored again if that object is written to the same key. A
+copy can't be told from a new object, which must not get another one's fields, so only identity counts. The program's
+classes have no room for them, so a table holds them.
+"""
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from types import NoneType
+from typing import Any, Final, NamedTuple, get_args, get_origin
+
+import msgspec
+
+from aegis_replication._client.collections.fields import declared_names, members_of
+from aegis_replication._values.annotations import alternatives_of, field_types, is_typed_dict, parts_of, stored_places
+from aegis_replication.errors import UNDECODABLE
+
+_OUTLINE_DEPTH_MAX: Final = 12  # deeper records are searched
+_SEARCH_DEPTH_MAX: Final = 100
+
+HELD_RECORDS: Final = 10_000
+HELD_BYTES: Final = 16 * 1024 * 1024
+"""How many of the last records without weak references stay in the table at least, and their stored size."""
+
+_Members = dict[Any, Any]  # the undecoded members of a JSON object by name, or of an array by position
+_Visit = Callable[[Any, _Members], None]
+
+
+class FieldSearch:
+    """Finds the undeclared fields in the records of one type."""
+
+    def __init__(self, kind: Any) -> None:
+        typed_dicts = [each for each in parts_of(kind) if is_typed_dict(each)]
+        self._has_typed_dicts = bool(typed_dicts)
+        self._removed_keys = {name for each in typed_dicts for name in _removed_fields(each)}
+        # These decoders fail if a record may have such a field. They are much faster than a search.
+        classes = [each for each in alternatives_of(kind) if field_types(each) and not is_typed_dict(each)]
+        self._outlines = {get_origin(each) or each: _outline_decoder(each) for each in classes}
+        self._outline = _outline_decoder(kind)
+
+    def note(self, key: bytes, data: bytes, record: Any) -> None:
+        """Remember the undeclared fields of `data`, from which `record` was read at `key`."""
+        try:
+            self._outlines.get(type(record), self._outline)(data)
+        except UNDECODABLE:
+            self._search(key, data, record)
+
+    def _search(self, key: bytes, data: bytes, record: Any) -> None:
+        """Do as `note`, by comparing each object within `record` with its members."""
+        read = ReadRecord(key, data, {}, {})
+
+        def collect(owner: Any, members: _Members) -> None:
+            """Add the undeclared members of one object."""
+            if isinstance(owner, dict):
+                known = owner.keys() | self._removed_keys if self._has_typed_dicts else members.keys()
+            else:
+                known = _layout_of(type(owner)).known | {*(getattr(owner, "__pydantic_extra__", None) or ())}
+            if undeclared := {name: text for name, text in members.items() if name not in known}:
+                read.fields[id(owner)] = undeclared
+                if owner is not record:
+                    read.nested[id(owner)] = _reference_to(owner)
+
+        _walk(record, data, collect)
+        if read.fields:
+            READ_RECORDS.add(record, read)
+
+
+@lru_cache(maxsize=256)
+def search_for(kind: Any) -> FieldSearch | None:
+    """Return the FieldSearch of a type; None if its values hold no object with fields."""
+    return FieldSearch(kind) if _has_objects(kind) else None
+
+
+class ReadRecord(NamedTuple):
+    """The undeclared fields of a record that the program has read."""
+
+    key: bytes
+    stored: bytes
+    fields: dict[int, _Members]  # by the id of the record, or of an object within it
+    nested: dict[int, Callable[[], Any]]  # a reference to each of the latter, whose id another object may get
+
+    def added_to(self, record: Any, data: bytes, is_harmless: Callable[[bytes], bool]) -> bytes:
+        """Return `data`, the JSON of `record`, with those of the fields whose addition `is_harmless`."""
+        places = [(owner, name) for owner, fields in self.fields.items() for name in fields]
+        if is_harmless(whole := self._with(record, data, {*places})):
+            return whole
+        chosen = set[tuple[int, Any]]()  # a validator may read a field's former name
+        for place in places:
+            if is_harmless(self._with(record, data, chosen | {place})):
+                chosen.add(place)
+        return self._with(record, data, chosen)
+
+    def lacks_member_of(self, data: bytes) -> bool:
+        """Return whether the JSON object `data` has a member that the stored record lacks."""
+        return bool(_members(data).keys() - _members(self.stored).keys())
+
+    def _with(self, record: Any, data: bytes, chosen: set[tuple[int, Any]]) -> bytes:
+        """Return `data` with the `chosen` fields, each given by the id of its object and by its name."""
+
+        def add(owner: Any, members: _Members) -> None:
+            """Add the fields of one object. An array has no gaps."""
+            if owner is record or (id(owner) in self.nested and self.nested[id(owner)]() is owner):
+                for name, text in self.fields.get(id(owner), {}).items():
+                    if (id(owner), name) in chosen and (isinstance(name, str) or name == len(members)):
+                        members.setdefault(name, text)
+
+        return bytes(_walk(record, data, add))
+
+
+class ReadRecords:
+    """The records with undeclared fields that the program has read. Any thread may use it.
+
+    A record stays for as long as the program has it. A struct, a dict or an object with slots has no weak references
+    that would tell, so it stays until enough others have followed.
+
+    Invariant: an id leaves the table before another object can get it.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, tuple[object, ReadRecord]] = {}  # with a weak reference to the record, or the record
+        self._newer: list[object] = []  # two generations of the records without weak references
+        self._older: list[object] = []
+        self._newer_bytes = 0
+
+    def add(self, record: Any, read: ReadRecord) -> None:
+        """Remember that `record` was `read`."""
+        by_id, number = self.by_id, id(record)
+        try:
+            by_id[number] = weakref.ref(record, lambda _: by_id.pop(number, None)), read
+        except TypeError:
+            by_id[number] = record, read
+            self._hold(record, len(read.stored))
+
+    def _hold(self, record: object, size: int) -> None:
+        """Add a record to the newer generation. If that is full, forget the older one."""
+        self._newer.append(record)
+        self._newer_bytes += size
+        if len(self._newer) >= HELD_RECORDS or self._newer_bytes >= HELD_BYTES:
+            forgotten, self._older, self._newer, self._newer_bytes = self._older, self._newer, [], 0
+            for each in forgotten:
+                self.by_id.pop(id(each), None)
+
+
+READ_RECORDS: Final = ReadRecords()
+"""The table of the process. A program may create a collection, or a client, for each call."""
+
+
+def _reference_to(nested: object) -> Callable[[], Any]:
+    """Return a reference to an object within a record. It is weak if possible, because that may refer to its record."""
+    try:
+        return weakref.ref(nested)
+    except TypeError:
+        return lambda: nested
+
+
+# --- pairing objects with their JSON ---
+
+
+def _walk(value: Any, text: Any, visit: _Visit, depth: int = 0, *, is_by_position: bool = False) -> Any:
+    """Call `visit` for each object within `value` with its members in `text`. Return `text` with the changes to those.
+
+    A validator may have sorted a list, so an object that `is_by_position` paired with `text` must also agree with it.
+    """
+    is_container = isinstance(value, dict | list) or type(value) is tuple
+    layout = None if is_container else _layout_of(type(value))
+    if depth > _SEARCH_DEPTH_MAX or (layout is not None and not layout.places):
+        return text
+    if getattr(type(value), "__pydantic_root_model__", False):
+        return _walk(value.root, text, visit, depth + 1, is_by_position=is_by_position)
+    members = _members(text)
+    if layout is not None:
+        places = {name: next((each for each in names if each in members), None) for name, names in layout.places}
+        parts = {place: _field_of(value, name) for name, place in places.items() if place is not None}
+    elif isinstance(value, dict) and value.keys() <= members.keys():
+        parts = value
+    elif len(value) == len(members):
+        parts, is_by_position = dict(zip(members, value.values() if isinstance(value, dict) else value)), True
+    else:
+        return text
+    is_object = layout is not None or parts is value
+    if is_object and is_by_position and not _agree(parts, members):
+        return text
+    for place, part in parts.items():
+        members[place] = _walk(part, members[place], visit, depth + 1, is_by_position=not is_object)
+    if is_object:
+        visit(value, members)
+    opening = bytes(text).lstrip()[:1]
+    if opening not in (b"{", b"["):  # a serializer has made it a scalar
+        return text
+    return msgspec.Raw(msgspec.json.encode(members if opening == b"{" else [*members.values()]))
+
+
+def _members(text: Any) -> _Members:
+    """Return the members of a JSON object or array; none for other JSON."""
+    with suppress(*UNDECODABLE):
+        if bytes(text).lstrip().startswith(b"["):
+            return dict(enumerate(msgspec.json.decode(text, type=list[msgspec.Raw])))
+        return members_of(bytes(text))
+    return {}
+
+
+def _field_of(owner: Any, name: str) -> Any:
+    """Return the value of a field, without the warning that pydantic gives for a deprecated one."""
+    held = getattr(owner, "__dict__", {})
+    return held[name] if name in held else getattr(owner, name, None)
+
+
+def _agree(parts: Mapping[Any, Any], members: _Members) -> bool:
+    """Return whether an object's texts and integers are those of `members`."""
+    atoms = {place: part for place, part in parts.items() if type(part) in (str, int)}
+    with suppress(*UNDECODABLE):
+        return all(msgspec.json.decode(members[place]) == part for place, part in atoms.items())
+    return False
+
+
+class _Layout(NamedTuple):
+    """Where the JSON of a class has its fields."""
+
+    places: tuple[tuple[str, tuple[str | int, ...]], ...]  # each field, with its possible names or its position
+    known: frozenset[str | int]  # all names or positions that aren't undeclared
+    is_array: bool
+
+
+def _find_layout(cls: Any) -> _Layout:
+    """Return the layout of a class. It is empty for one without fields."""
+    places = tuple((name, stored_places(cls, name)) for name in field_types(cls) or ())
+    if positions := [each for _, found in places for each in found if isinstance(each, int)]:
+        return _Layout(places, frozenset(range(max(positions) + 1)), is_array=True)
+    tag = getattr(getattr(cls, "__struct_config__", None), "tag_field", None)
+    known = {*declared_names(cls), *_removed_fields(cls), *([tag] if tag else [])} if places else ()
+    return _Layout(places, frozenset(known), is_array=False)
+
+
+_layout_of: Callable[[type], _Layout] = lru_cache(maxsize=1024)(_find_layout)
+
+
+def _removed_fields(hint: Any) -> set[str]:
+    """Return the names in a class's `__removed_fields__`. One name may stand alone, as in `__slots__`."""
+    names = getattr(get_origin(hint) or hint, "__removed_fields__", ())
+    return {names} if isinstance(names, str) else set(names)
+
+
+# --- outlines ---
+
+
+def _has_objects(hint: Any) -> bool:
+    """Return whether the values of a type can hold an object with fields."""
+    return any(map(field_types, parts_of(hint, in_fields=False)))
+
+
+def _outline_decoder(hint: Any) -> Callable[[bytes], object]:
+    """Return a function that decodes JSON as the outline of `hint`."""
+    return msgspec.json.Decoder(_outline(hint, 0)).decode
+
+
+def _outline(hint: Any, depth: int) -> Any:
+    """Return a type that takes no JSON with a field that `hint` doesn't declare. If in doubt, it takes only null."""
+    if not _has_objects(hint):
+        return msgspec.Raw
+    first, *others = [each for each in alternatives_of(hint) if each not in (NoneType, msgspec.UnsetType)]
+    if others or depth > _OUTLINE_DEPTH_MAX:
+        return None
+    if field_types(first):
+        return _class_outline(first, depth)
+    origin, items = get_origin(first), [each for each in get_args(first) if each is not ...]
+    if isinstance(origin, type) and issubclass(origin, Mapping) and items:
+        return dict[str, _outline(items[-1], depth + 1)] | None  # type: ignore[misc]
+    if isinstance(origin, type) and issubclass(origin, Sequence) and len(items) == 1:
+        return list[_outline(items[0], depth + 1)] | None  # type: ignore[misc]
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _class_outline(hint: Any, depth: int) -> Any:
+    """Return the outline of a class with fields."""
+    layout, hints = _layout_of(get_origin(hint) or hint), field_types(hint) or {}
+    if getattr(hint, "__pydantic_root_model__", False):
+        return _outline(hints["root"], depth + 1)
+    inner = {place: _outline(hints[name], depth + 1) for name, places in layout.places for place in places}
+    places = dict(enumerate(sorted(layout.known)))
+    return None | msgspec.defstruct(
+        "Outline",
+        [(f"field{at}", inner.get(place, msgspec.Raw), None) for at, place in places.items()],
+        rename={f"field{at}": str(place) for at, place in places.items()},
+        array_like=layout.is_array,
+        forbid_unknown_fields=True,
+    )
