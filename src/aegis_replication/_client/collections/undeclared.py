@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from types import NoneType
+from types import GenericAlias, NoneType
 from typing import Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
@@ -38,8 +38,9 @@ class FieldSearch:
         self._removed_keys = {name for each in typed_dicts for name in _removed_fields(each)}
         # These decoders fail if a record may have such a field. They are much faster than a search.
         classes = [each for each in alternatives_of(kind) if field_types(each) and not is_typed_dict(each)]
-        self._outlines = {get_origin(each) or each: _outline_decoder(each) for each in classes}
-        self._outline = _outline_decoder(kind)
+        outlines = _Outlines()
+        self._outlines = {get_origin(each) or each: outlines.decoder_of(each) for each in classes}
+        self._outline = outlines.decoder_of(kind)
 
     def note(self, key: bytes, data: bytes, record: Any) -> None:
         """Remember the undeclared fields of `data`, from which `record` was read at `key`."""
@@ -87,11 +88,11 @@ class ReadRecord(NamedTuple):
         places = [(owner, name) for owner, fields in self.fields.items() for name in fields]
         if is_harmless(whole := self._with(record, data, {*places})):
             return whole
-        chosen = set[tuple[int, Any]]()  # a validator may read a field's former name
-        for place in places:
-            if is_harmless(self._with(record, data, chosen | {place})):
-                chosen.add(place)
-        return self._with(record, data, chosen)
+        chosen, best = set[tuple[int, Any]](), data
+        for place in places:  # a validator may read a field's former name
+            if is_harmless(extended := self._with(record, data, chosen | {place})):
+                chosen, best = chosen | {place}, extended
+        return best
 
     def lacks_member_of(self, data: bytes) -> bool:
         """Return whether the JSON object `data` has a member that the stored record lacks."""
@@ -190,15 +191,21 @@ def _walk(value: Any, text: Any, visit: _Visit, depth: int = 0, *, is_by_positio
     opening = bytes(text).lstrip()[:1]
     if opening not in (b"{", b"["):  # a serializer has made it a scalar
         return text
-    return msgspec.Raw(msgspec.json.encode(members if opening == b"{" else [*members.values()]))
+    return _raw(members if opening == b"{" else [*members.values()])
+
+
+def _raw(plain: object) -> msgspec.Raw:
+    """Return the JSON of dicts, lists and undecoded parts."""
+    return msgspec.Raw(msgspec.json.encode(plain))
 
 
 def _members(text: Any) -> _Members:
     """Return the members of a JSON object or array; none for other JSON."""
-    with suppress(*UNDECODABLE):
+    with suppress(*UNDECODABLE, ValueError):
         if bytes(text).lstrip().startswith(b"["):
             return dict(enumerate(msgspec.json.decode(text, type=list[msgspec.Raw])))
-        return members_of(bytes(text))
+        found = members_of(bytes(text)).items()  # of a record with a NaN, only the numbers are left undecoded
+        return {name: each if type(each) is msgspec.Raw else _raw(each) for name, each in found}
     return {}
 
 
@@ -251,40 +258,50 @@ def _has_objects(hint: Any) -> bool:
     return any(map(field_types, parts_of(hint, in_fields=False)))
 
 
-def _outline_decoder(hint: Any) -> Callable[[bytes], object]:
-    """Return a function that decodes JSON as the outline of `hint`."""
-    return msgspec.json.Decoder(_outline(hint, 0)).decode
+class _Outlines:
+    """Builds outlines: types that take no JSON with a field that their original doesn't declare.
 
+    If in doubt, as for a union, an outline takes only null. That of a recursive class ends at a fixed depth.
+    """
 
-def _outline(hint: Any, depth: int) -> Any:
-    """Return a type that takes no JSON with a field that `hint` doesn't declare. If in doubt, it takes only null."""
-    if not _has_objects(hint):
-        return msgspec.Raw
-    first, *others = [each for each in alternatives_of(hint) if each not in (NoneType, msgspec.UnsetType)]
-    if others or depth > _OUTLINE_DEPTH_MAX:
+    def __init__(self) -> None:
+        self._built: dict[object, Any] = {}
+
+    def decoder_of(self, hint: Any) -> Callable[[bytes], object]:
+        """Return a function that decodes JSON as the outline of `hint`."""
+        return msgspec.json.Decoder(self._of(hint, 0)).decode
+
+    def _of(self, hint: Any, depth: int) -> Any:
+        """Return the outline of any type."""
+        if not _has_objects(hint):
+            return msgspec.Raw
+        members = [each for each in alternatives_of(hint) if each not in (NoneType, msgspec.UnsetType)]
+        if len(members) != 1 or depth > _OUTLINE_DEPTH_MAX:
+            return None
+        origin = get_origin(member := members[0]) or member
+        if field_types(member):
+            if (key := (origin, repr(member), depth)) not in self._built:  # type arguments may be unhashable
+                self._built[key] = self._of_class(member, depth)
+            return self._built[key]
+        items = [each for each in get_args(member) if each is not ...]
+        if isinstance(origin, type) and issubclass(origin, Mapping) and items:
+            return GenericAlias(dict, (str, self._of(items[-1], depth + 1))) | None
+        if isinstance(origin, type) and issubclass(origin, Sequence) and len(items) == 1:
+            return GenericAlias(list, (self._of(items[0], depth + 1),)) | None
         return None
-    if field_types(first):
-        return _class_outline(first, depth)
-    origin, items = get_origin(first), [each for each in get_args(first) if each is not ...]
-    if isinstance(origin, type) and issubclass(origin, Mapping) and items:
-        return dict[str, _outline(items[-1], depth + 1)] | None  # type: ignore[misc]
-    if isinstance(origin, type) and issubclass(origin, Sequence) and len(items) == 1:
-        return list[_outline(items[0], depth + 1)] | None  # type: ignore[misc]
-    return None
 
-
-@lru_cache(maxsize=1024)
-def _class_outline(hint: Any, depth: int) -> Any:
-    """Return the outline of a class with fields."""
-    layout, hints = _layout_of(get_origin(hint) or hint), field_types(hint) or {}
-    if getattr(hint, "__pydantic_root_model__", False):
-        return _outline(hints["root"], depth + 1)
-    inner = {place: _outline(hints[name], depth + 1) for name, places in layout.places for place in places}
-    places = dict(enumerate(sorted(layout.known)))
-    return None | msgspec.defstruct(
-        "Outline",
-        [(f"field{at}", inner.get(place, msgspec.Raw), None) for at, place in places.items()],
-        rename={f"field{at}": str(place) for at, place in places.items()},
-        array_like=layout.is_array,
-        forbid_unknown_fields=True,
-    )
+    def _of_class(self, hint: Any, depth: int) -> Any:
+        """Return the outline of a class with fields."""
+        layout, hints = _layout_of(get_origin(hint) or hint), field_types(hint) or {}
+        if getattr(hint, "__pydantic_root_model__", False):
+            return self._of(hints["root"], depth + 1)
+        inner = {place: self._of(hints[name], depth + 1) for name, places in layout.places for place in places}
+        places = {f"field{at}": place for at, place in enumerate(sorted(layout.known))}
+        fields = [(name, inner.get(place, msgspec.Raw), None) for name, place in places.items()]
+        names = {name: str(place) for name, place in places.items()}
+        with suppress(ValueError):  # msgspec refuses a name that JSON must escape
+            outline = msgspec.defstruct(
+                "Outline", fields, rename=names, array_like=layout.is_array, forbid_unknown_fields=True
+            )
+            return outline | None
+        return None

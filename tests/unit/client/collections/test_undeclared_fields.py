@@ -120,6 +120,16 @@ def test_item_of_a_list_that_was_sorted_on_reading_does_not_get_the_fields_of_an
     assert written(Sorted, team)["users"][0] == {"name": "ada"}
 
 
+def test_model_with_an_infinity_and_an_alias_that_needs_escaping_keeps_its_fields() -> None:
+    class Odd(pydantic.BaseModel, ser_json_inf_nan="constants"):
+        limit: float = pydantic.Field(alias='the "limit"')
+        owner: Model
+
+    stored = {"limit": float("inf"), "owner": NEWER, "other": "text"}
+
+    assert written(Odd, read(Odd, stored)) == stored
+
+
 def test_removed_field_is_discarded() -> None:
     @dataclass
     class Later(User):
