@@ -6,7 +6,7 @@ classes have no room for them, so a table holds them.
 """
 
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import GenericAlias, NoneType
@@ -56,7 +56,7 @@ class FieldSearch:
         def collect(owner: Any, members: _Members) -> None:
             """Add the undeclared members of one object."""
             if isinstance(owner, dict):
-                known = owner.keys() | self._removed_keys if self._has_typed_dicts else members.keys()
+                known: Container[Any] = owner.keys() | self._removed_keys if self._has_typed_dicts else members.keys()
             else:
                 known = _layout_of(type(owner)).known | {*(getattr(owner, "__pydantic_extra__", None) or ())}
             if undeclared := {name: text for name, text in members.items() if name not in known}:

@@ -166,7 +166,7 @@ async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
         attempts.append(await found(users.within(tx), email="a@x"))
         await tx.put("done", "")
         if len(attempts) == 1:
-            await old.put("bob", User("b@x"))
+            await db.put(old.key("bob"), '{"email": "b@x"}')
 
     async def renew_then_write(use: Any) -> Any:
         status = await renew(use)

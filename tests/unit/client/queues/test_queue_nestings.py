@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import suppress
+from contextvars import Context
 from itertools import combinations, permutations
 
 import pytest
@@ -44,7 +45,7 @@ class Transfer:
         if self.points_left != -1:
             return
         if self.fault == "conflict":
-            await self.db.increment("from", 0)
+            await asyncio.create_task(self.db.increment("from", 0), context=Context())  # as another program would
             return
         self.has_failed_in_both = self.depth == 2
         if self.fault == "cancel":
@@ -113,7 +114,6 @@ async def transfer(db, nesting, is_atomic, fault, point):
     return first.points_left < 0
 
 
-@pytest.mark.filterwarnings("ignore:transact.*wrote through the client")
 @pytest.mark.parametrize(
     ("others", "step", "layout"),
     [(0, 1, "one group"), *long((1, 7, "one group"), (0, 1, "hash"), (1, 1, "one group"), (2, 7, "one group"))],

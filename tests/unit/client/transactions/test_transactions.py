@@ -4,6 +4,7 @@ import ast
 import asyncio
 import itertools
 import re
+from contextvars import Context
 from pathlib import Path
 from random import Random
 from types import FunctionType
@@ -604,14 +605,13 @@ def test_failed_blocking_attempt_cannot_write_into_the_next() -> None:
         attempts.append(tx)
         tx.increment("stock", -1)
         if len(attempts) == 1:
-            db.put("stock", "10")
+            Context().run(db.put, "stock", "10")  # as another program would
         else:
             with pytest.raises(TransactionEnded):
                 attempts[0].increment("stock", -1)
 
     with sync.open() as db:
-        with pytest.warns(RuntimeWarning, match="within"):
-            db.transact(work)
+        db.transact(work)
 
         assert db.increment("stock", 0) == 9
 
