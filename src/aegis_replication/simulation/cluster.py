@@ -68,6 +68,7 @@ class Cluster:
     _client_type: type[Client] = Client
     _directory_format = FORMAT_FIRST
     _extra_features = 0
+    _floor_every_ms = float("inf")
 
     ranges = ShardMap("range", [Shard(GROUP)])
     """The shards at the start. A cluster without shards appears as one shard."""
@@ -114,7 +115,9 @@ class Cluster:
         self._config, self._groups, self._disk_speed = config, tuple(groups), speed
         self._flush_in_background = flush_aside
         self._limits = replace(
-            limits or ReplicaLimits(frame_bytes=segment_bytes // 4), compare_every_ms=compare_every_ms
+            limits or ReplicaLimits(frame_bytes=segment_bytes // 4),
+            compare_every_ms=compare_every_ms,
+            floor_every_ms=self._floor_every_ms,
         )
         self._priorities = dict(priorities or {})
         self._lease_ms, self._clock_error = int(lease) * int(config.election_timeout_min_ms), clock_error

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import Entry, HardState, LogWrite, RecoveredGroup
@@ -46,7 +48,7 @@ class MemoryStorage:
             records = self._live_records.of(group)
             if records.snapshot is None or records.snapshot.index < meta.index:
                 state = records.hard_state or HardState()
-                state = HardState(meta.term, None, state.origin, state.verdict) if state.term < meta.term else state
+                state = replace(state, term=meta.term, voted_for=None) if state.term < meta.term else state
                 self._apply_write(LogWrite(group, 0, state, snapshot=meta))
         found = {}
         for group, records in sorted(self._live_records.groups.items()):

@@ -1,6 +1,7 @@
 """Quorum arithmetic (Raft §5.3; joint consensus: thesis §4.3)."""
 
 from collections.abc import Collection, Mapping
+from enum import IntEnum
 from itertools import repeat
 from typing import Final
 
@@ -10,6 +11,14 @@ NO_LIMIT: Final = 2**63
 """The index that an empty half of a configuration holds, so that it never holds back the other half."""
 
 _ZEROS: Final = repeat(0)
+
+
+class Ballot(IntEnum):
+    """A voter's answer to a candidate, in the order of its weight. Only a refusal is false."""
+
+    REFUSED = 0
+    BELOW_FLOOR = 1  # granted by a voter that has lost entries, see `floor`
+    GRANTED = 2
 
 
 def majority(voter_count: int) -> int:
@@ -48,8 +57,19 @@ def is_supported(voters: Collection[NodeId], outgoing: Collection[NodeId], suppo
     return has_majority(voters, supporters) and has_majority(outgoing, supporters)
 
 
+def is_conclusive(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, Ballot]) -> bool:
+    """Return whether a majority of `votes` proves that no voter has a committed entry that the candidate lacks.
+
+    A voter below the floor may have forgotten such an entry, so it counts only if all voters have granted their votes.
+    Refusing it even then would protect nothing, and would leave two voters without a leader for ever.
+    """
+    doubtful = {voter for voter, ballot in votes.items() if ballot is Ballot.BELOW_FLOOR}
+    granted = {voter for voter, ballot in votes.items() if ballot}
+    return not doubtful or granted >= {*voters, *outgoing} or is_supported(voters, outgoing, granted - doubtful)
+
+
 def election_outcome(
-    voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool]
+    voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool | Ballot]
 ) -> bool | None:
     """Return True if a majority of each half granted its vote, False if that is no longer possible, else None."""
     granted = {voter for voter, is_granted in votes.items() if is_granted}

@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.quorum import Ballot
 
 FOLLOWER: Final = "follower"
 PRE_CANDIDATE: Final = "pre-candidate"
@@ -20,7 +21,7 @@ class Transition(msgspec.Struct, frozen=True):
     leader: NodeId | None = None
     force: bool = False  # of a candidate: the leader itself asked for it
     redeliver: bool = False  # hand the message that caused this to the new role too
-    ballots: dict[NodeId, bool] | None = None  # of a candidacy that has timed out in the current term
+    ballots: dict[NodeId, Ballot] | None = None  # of a candidacy that has timed out in the current term
 
 
 def to_follower(leader: NodeId | None, why: str, *, redeliver: bool = False) -> Transition:

@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -169,7 +171,7 @@ def _describe_difference(expected: DurableModel, recovered: RecoveredGroup) -> s
     held = expected.hard_state
     # A received snapshot can be durable before the write of its sender's term. Startup then adopts the snapshot's term.
     term = expected.named.term
-    adopted = HardState(term, None, held.origin, held.verdict) if held.term < term else held
+    adopted = replace(held, term=term, voted_for=None) if held.term < term else held
     if recovered.hard_state not in (held, adopted):
         return f"term and vote are {recovered.hard_state}, were {held}"
     base = recovered.base.index

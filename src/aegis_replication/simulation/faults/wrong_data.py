@@ -111,19 +111,25 @@ class DiskRollbacks(Injector):
         if not followers:
             return
         host = self._random.choice(followers)
-        cluster.stop(host.node)
-        copy = host.disk.copy()
-        cluster.start(host.node)
-        remember = cluster.watch.on_disk_copied(host.node)
+        self._saved_copy = host.node, copy_disk(cluster, host.node)
 
-        def put_back() -> None:
-            cluster.crash(host.node, losing="nothing")
-            cluster.faults["older_copy"] += 1
-            remember()
-            host.renew(copy, host.incarnation)
-            cluster.start(host.node)
 
-        self._saved_copy = host.node, put_back
+def copy_disk(cluster: Cluster, node: NodeId) -> Callable[[], None]:
+    """Stop `node`, copy its disk, and start it again. Return a function that restarts it on that copy."""
+    host = cluster.hosts[node]
+    cluster.stop(node)
+    copy = host.disk.copy()
+    cluster.start(node)
+    remember = cluster.watch.on_disk_copied(node)
+
+    def put_back() -> None:
+        cluster.crash(node, losing="nothing")
+        cluster.faults["older_copy"] += 1
+        remember()
+        host.renew(copy, host.incarnation)
+        cluster.start(node)
+
+    return put_back
 
 
 class ForeignData(Injector):

@@ -15,6 +15,7 @@ from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, InstallSnapshot, Message
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.quorum import Ballot
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.transition import FOLLOWER, Transition
 from aegis_replication._core.protocol import wire
@@ -69,9 +70,9 @@ def vote_forgotten(change_role: Any, raft: Raft, transition: Transition | None, 
 
 
 @bugs.instead(candidate, "election_outcome")
-def half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool]) -> bool | None:
+def half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, int]) -> bool | None:
     """Half of the votes win an election."""
-    granted = sum(votes.get(voter, False) for voter in voters)
+    granted = sum(bool(votes.get(voter)) for voter in voters)
     refused = sum(not votes.get(voter, True) for voter in voters)
     if granted * 2 >= len(voters):
         return True
@@ -88,15 +89,15 @@ bugs.add(
     "the election timeout ignores how long a vote takes to flush",
     instead(replica_state, "ELECTION_STRETCH_MAX", 1.0),
     instead(voting, "awaits_election", lambda state: False),
-    instead(PreCandidate, "_count_late_vote", lambda role, voter: None),
+    instead(PreCandidate, "_count_late_vote", lambda role, voter, ballot: None),
 )
 
 
 @bugs.around(PreCandidate, "_count_late_vote")
-def late_votes_elect_twice(count: Any, role: PreCandidate, voter: NodeId) -> Any:
+def late_votes_elect_twice(count: Any, role: PreCandidate, voter: NodeId, ballot: Ballot) -> Any:
     """Late votes count although the candidacy has ended, so a node can lead a term twice."""
     role._ballots = role._ballots or {}
-    return count(role, voter)
+    return count(role, voter, ballot)
 
 
 # --- the log --------------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.messages import (
     EntriesLacked,
     EntriesWanted,
     EntryFound,
+    Floor,
     InstallSnapshot,
     Loss,
     ReadIndex,
@@ -55,6 +56,7 @@ META = SnapshotMeta(term=3, index=6, stamp=1, configuration=b"abc", configuratio
 MESSAGES: list[PeerMessage] = [
     RequestVote(4, EntryId(3, 8), pre=True),
     VoteReply(4, granted=True),
+    Floor(4, EntryId(3, 8)),
     AppendEntries(3, EntryId(2, 6), commit=6, round=1, entries=ENTRIES),
     AppendReply(3, 1, matched=8),
     InstallSnapshot(3, META, 0, 10, b"0123456789"),
