@@ -8,6 +8,7 @@ from sqlmodel import Field, SQLModel
 
 from aegis_replication import InvalidValue
 from aegis_replication._client.collections.schema import Schema
+from tests.support.served_group_lab import story
 
 
 class Base(SQLModel, registry=registry()):
@@ -37,3 +38,24 @@ def test_row_comes_back_with_its_declared_types() -> None:
 
 def test_invalid_row_of_an_earlier_release_is_read_as_it_was_stored() -> None:
     assert HEROES.decode(b"heroes/1", b'{"id": 1, "age": -1}').age == -1
+
+
+@story
+async def test_update_corrects_an_invalid_row_of_an_earlier_release(cluster, db) -> None:
+    heroes = db.collection("heroes/", Hero)
+    await db.put("heroes/1", '{"id": 1, "age": -1}')
+
+    await heroes.update("1", set={"age": 30})
+
+    assert (await heroes.get("1")).age == 30
+
+
+def test_frozen_field_is_validated_like_another() -> None:
+    class Badge(Base, table=True):
+        id: int = Field(primary_key=True, gt=0, frozen=True)
+
+    badges = Schema("badges/", Badge, None)
+
+    assert badges.decode(b"badges/1", badges.encode(b"badges/1", Badge(id=1))).id == 1
+    with pytest.raises(InvalidValue, match="field 'id'"):
+        badges.encode(b"badges/1", Badge(id=-1))
