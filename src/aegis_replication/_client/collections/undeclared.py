@@ -6,20 +6,28 @@ classes have no room for them, so a table holds them.
 """
 
 import weakref
+from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
 from types import GenericAlias, NoneType
 from typing import Any, Final, NamedTuple, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
+from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._client.collections.fields import declared_names, members_of
 from aegis_replication._values.annotations import alternatives_of, field_types, is_typed_dict, parts_of, stored_places
 from aegis_replication.errors import UNDECODABLE
 
 _OUTLINE_DEPTH_MAX: Final = 12  # deeper records are searched
 _SEARCH_DEPTH_MAX: Final = 100
+_SCALARS: Final = (str, int, float, Decimal, date, datetime, time, timedelta, UUID, Enum)
 
 HELD_RECORDS: Final = 10_000
 HELD_BYTES: Final = 16 * 1024 * 1024
@@ -37,17 +45,27 @@ class FieldSearch:
         self._has_typed_dicts = bool(typed_dicts)
         self._removed_keys = {name for each in typed_dicts for name in _removed_fields(each)}
         # These decoders fail if a record may have such a field. They are much faster than a search.
-        classes = [each for each in alternatives_of(kind) if field_types(each) and not is_typed_dict(each)]
+        classes = [each for each in alternatives_of(kind) if _is_record(each) and not is_typed_dict(each)]
         outlines = _Outlines()
         self._outlines = {get_origin(each) or each: outlines.decoder_of(each) for each in classes}
         self._outline = outlines.decoder_of(kind)
+        self._codec: Any = json_codec(kind)
 
     def note(self, key: bytes, data: bytes, record: Any) -> None:
         """Remember the undeclared fields of `data`, from which `record` was read at `key`."""
         try:
             self._outlines.get(type(record), self._outline)(data)
         except UNDECODABLE:
-            self._search(key, data, record)
+            if not self._is_written_as(record, data):  # an outline also fails for any union
+                self._search(key, data, record)
+
+    def _is_written_as(self, record: Any, data: bytes) -> bool:
+        """Return whether a write of `record` would store `data` anyway."""
+        try:
+            return bool(self._codec.dump(record, by_alias=False) == data)
+        except Exception as error:  # a serializer may refuse a stored value
+            raise_unless_own(error, lambda: self._codec.dump(record, by_alias=False))
+            return False
 
     def _search(self, key: bytes, data: bytes, record: Any) -> None:
         """Do as `note`, by comparing each object within `record` with its members."""
@@ -55,10 +73,10 @@ class FieldSearch:
 
         def collect(owner: Any, members: _Members) -> None:
             """Add the undeclared members of one object."""
-            if isinstance(owner, dict):
+            if isinstance(owner, dict) or (layout := _layout_of(type(owner))) is None:
                 known: Container[Any] = owner.keys() | self._removed_keys if self._has_typed_dicts else members.keys()
             else:
-                known = _layout_of(type(owner)).known | {*(getattr(owner, "__pydantic_extra__", None) or ())}
+                known = layout.known | {*(getattr(owner, "__pydantic_extra__", None) or ())}
             if undeclared := {name: text for name, text in members.items() if name not in known}:
                 read.fields[id(owner)] = undeclared
                 if owner is not record:
@@ -145,6 +163,12 @@ class ReadRecords:
                 self.by_id.pop(id(each), None)
 
 
+def fields_of(record: Any) -> list[_Members]:
+    """Return the undeclared fields with which a record was read, for each object that has any."""
+    found = READ_RECORDS.by_id.get(id(record))
+    return [] if found is None else [*found[1].fields.values()]
+
+
 READ_RECORDS: Final = ReadRecords()
 """The table of the process. A program may create a collection, or a client, for each call."""
 
@@ -165,16 +189,15 @@ def _walk(value: Any, text: Any, visit: _Visit, depth: int = 0, *, is_by_positio
 
     A validator may have sorted a list, so an object that `is_by_position` paired with `text` must also agree with it.
     """
-    is_container = isinstance(value, dict | list) or type(value) is tuple
+    is_container = isinstance(value, dict | list | deque) or type(value) is tuple
     layout = None if is_container else _layout_of(type(value))
-    if depth > _SEARCH_DEPTH_MAX or (layout is not None and not layout.places):
+    if depth > _SEARCH_DEPTH_MAX or (layout is None and not is_container):
         return text
     if getattr(type(value), "__pydantic_root_model__", False):
         return _walk(value.root, text, visit, depth + 1, is_by_position=is_by_position)
     members = _members(text)
     if layout is not None:
-        places = {name: next((each for each in names if each in members), None) for name, names in layout.places}
-        parts = {place: _field_of(value, name) for name, place in places.items() if place is not None}
+        parts = _parts_in(value, layout, members)
     elif isinstance(value, dict) and value.keys() <= members.keys():
         parts = value
     elif len(value) == len(members):
@@ -216,11 +239,25 @@ def _field_of(owner: Any, name: str) -> Any:
 
 
 def _agree(parts: Mapping[Any, Any], members: _Members) -> bool:
-    """Return whether an object's texts and integers are those of `members`."""
-    atoms = {place: part for place, part in parts.items() if type(part) in (str, int)}
-    with suppress(*UNDECODABLE):
-        return all(msgspec.json.decode(members[place]) == part for place, part in atoms.items())
+    """Return whether an object's scalars, and those of the objects in its fields, are those of `members`."""
+    return not any(_differs(part, members[place]) for place, part in parts.items())
+
+
+def _differs(value: Any, text: Any) -> bool:
+    """Return whether `text` is the JSON of another value. A serializer's own form proves nothing."""
+    if isinstance(value, _SCALARS):
+        with suppress(*UNDECODABLE, TypeError, ValueError):
+            return bool(msgspec.json.decode(text, type=type(value), strict=type(value) is not int) != value)
+    elif (layout := _layout_of(type(value))) is not None:
+        members = _members(text)
+        return not _agree(_parts_in(value, layout, members), members)
     return False
+
+
+def _parts_in(owner: Any, layout: _Layout, members: _Members) -> dict[Any, Any]:
+    """Return the values of those fields of an object that `members` has, by their places."""
+    places = {name: next((each for each in names if each in members), None) for name, names in layout.places}
+    return {place: _field_of(owner, name) for name, place in places.items() if place is not None}
 
 
 class _Layout(NamedTuple):
@@ -231,17 +268,19 @@ class _Layout(NamedTuple):
     is_array: bool
 
 
-def _find_layout(cls: Any) -> _Layout:
-    """Return the layout of a class. It is empty for one without fields."""
-    places = tuple((name, stored_places(cls, name)) for name in field_types(cls) or ())
+def _find_layout(cls: Any) -> _Layout | None:
+    """Return the layout of a class; None for one that can't have fields."""
+    if (hints := field_types(cls)) is None:
+        return None
+    places = tuple((name, stored_places(cls, name)) for name in hints)
     if positions := [each for _, found in places for each in found if isinstance(each, int)]:
         return _Layout(places, frozenset(range(max(positions) + 1)), is_array=True)
     tag = getattr(getattr(cls, "__struct_config__", None), "tag_field", None)
-    known = {*declared_names(cls), *_removed_fields(cls), *([tag] if tag else [])} if places else ()
+    known = {*declared_names(cls), *_removed_fields(cls), *([tag] if tag else [])}
     return _Layout(places, frozenset(known), is_array=False)
 
 
-_layout_of: Callable[[type], _Layout] = lru_cache(maxsize=1024)(_find_layout)
+_layout_of: Callable[[type], _Layout | None] = lru_cache(maxsize=1024)(_find_layout)
 
 
 def _removed_fields(hint: Any) -> set[str]:
@@ -255,7 +294,12 @@ def _removed_fields(hint: Any) -> set[str]:
 
 def _has_objects(hint: Any) -> bool:
     """Return whether the values of a type can hold an object with fields."""
-    return any(map(field_types, parts_of(hint, in_fields=False)))
+    return any(map(_is_record, parts_of(hint, in_fields=False)))
+
+
+def _is_record(hint: Any) -> bool:
+    """Return whether a type is a class with fields, or with none yet."""
+    return field_types(hint) is not None
 
 
 class _Outlines:
@@ -279,9 +323,9 @@ class _Outlines:
         if len(members) != 1 or depth > _OUTLINE_DEPTH_MAX:
             return None
         origin = get_origin(member := members[0]) or member
-        if field_types(member):
+        if (layout := _layout_of(origin) if isinstance(origin, type) else None) is not None:
             if (key := (origin, repr(member), depth)) not in self._built:  # type arguments may be unhashable
-                self._built[key] = self._of_class(member, depth)
+                self._built[key] = self._of_class(member, layout, depth)
             return self._built[key]
         items = [each for each in get_args(member) if each is not ...]
         if isinstance(origin, type) and issubclass(origin, Mapping) and items:
@@ -290,9 +334,9 @@ class _Outlines:
             return GenericAlias(list, (self._of(items[0], depth + 1),)) | None
         return None
 
-    def _of_class(self, hint: Any, depth: int) -> Any:
+    def _of_class(self, hint: Any, layout: _Layout, depth: int) -> Any:
         """Return the outline of a class with fields."""
-        layout, hints = _layout_of(get_origin(hint) or hint), field_types(hint) or {}
+        hints = field_types(hint) or {}
         if getattr(hint, "__pydantic_root_model__", False):
             return self._of(hints["root"], depth + 1)
         inner = {place: self._of(hints[name], depth + 1) for name, places in layout.places for place in places}

@@ -1,8 +1,10 @@
 """An object that was read keeps the stored fields that its class doesn't declare, and no other object gets them."""
 
 import json
+from collections import deque
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date
 from typing import Any, NotRequired, TypedDict
 
 import attrs
@@ -120,6 +122,48 @@ def test_item_of_a_list_that_was_sorted_on_reading_does_not_get_the_fields_of_an
     assert written(Sorted, team)["users"][0] == {"name": "ada"}
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_sorted_item_without_texts_of_its_own_does_not_get_the_fields_of_another(is_wrapped) -> None:
+    @dataclass(order=True)
+    class Day:
+        day: date
+
+    item = make_dataclass("Slot", [("at", Day)], order=True) if is_wrapped else Day
+    kind = make_dataclass("Plan", [("slots", list[item])], namespace={"__post_init__": lambda self: self.slots.sort()})  # type: ignore[valid-type]
+    days = [{"day": "2027-02-01"}, {"day": "2027-01-01"}]
+    slots = [({"at": each} if is_wrapped else each) | {"guest": each["day"]} for each in days]
+
+    for slot in written(kind, read(kind, {"slots": slots}))["slots"]:
+        assert slot.get("guest") in (None, slot.get("at", slot)["day"])
+
+
+def test_class_without_fields_and_item_of_a_deque_keep_their_fields() -> None:
+    class Empty(pydantic.BaseModel):
+        pass
+
+    class Holder(pydantic.BaseModel):
+        settings: Empty
+        waiting: deque[Model]
+
+    closed = msgspec.defstruct("Closed", [], tag=True)
+
+    for kind, stored in (Holder, {"settings": NEWER, "waiting": [NEWER]}), (closed, {"type": "Closed"} | NEWER):
+        assert written(kind, read(kind, stored)) == stored
+
+
+@story
+async def test_cas_fails_if_an_undeclared_field_of_the_expected_object_has_changed(cluster, db) -> None:
+    users = db.collection("users/", User)
+    await db.put(KEY, json.dumps(NEWER | {"is_blocked": False}))
+    old, new = await users.get("1"), await users.get("1")
+    new.name = "Eve"
+
+    await db.put(KEY, json.dumps(NEWER))
+
+    assert not await users.cas("1", new, expect=old)
+    assert await users.cas("1", new, expect=await users.get("1"))
+
+
 def test_model_with_an_infinity_and_an_alias_that_needs_escaping_keeps_its_fields() -> None:
     class Odd(pydantic.BaseModel, ser_json_inf_nan="constants"):
         limit: float = pydantic.Field(alias='the "limit"')
@@ -166,6 +210,13 @@ def test_record_without_such_fields_is_not_searched(monkeypatch) -> None:
     monkeypatch.delattr(undeclared.FieldSearch, "_search")
 
     assert read(Team, {"lead": None, "members": [{"name": "ada"}], "by_seat": {"1": {"name": "bob"}}}).members
+
+
+def test_record_with_a_union_is_not_searched_if_its_own_class_has_written_it(monkeypatch) -> None:
+    monkeypatch.delattr(undeclared.FieldSearch, "_search")
+    schema = Schema("users/", list[User | int], None)
+
+    assert schema.read(KEY, schema.encode(KEY, [User("ada"), 7])) == [User("ada"), 7]
 
 
 def test_table_holds_an_object_only_while_the_program_has_it() -> None:
