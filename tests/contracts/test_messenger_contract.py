@@ -122,6 +122,26 @@ async def test_stop_lets_the_last_messages_arrive(world: World) -> None:
     assert [len(message) for _, message in await receive(b, 2)] == [3 * MIB, 4]
 
 
+async def test_stop_during_another_one_waits_for_the_last_messages(world: World) -> None:
+    a, b = await world.pair()
+    await a.send("b", bytes(3 * MIB), timeout=HUNG_SECONDS)
+    stopping = asyncio.create_task(a.stop())  # as a signal handler would
+
+    assert [each async for each in a] == []
+    await a.stop()  # as the end of `async with` would
+
+    assert len(b._inbox) == 1
+    await stopping
+
+
+async def test_stop_during_the_start_frees_the_port(world: World) -> None:
+    early = Messenger("a", {"a": world.peers["a"]}, transport=world.transport)
+
+    await asyncio.gather(early.start(), early.stop())
+
+    assert await exchange(*await world.pair(), [b"again"]) == [("a", b"again")]
+
+
 async def test_restarted_peer_exchanges_messages_again(world: World) -> None:
     a, b = await world.pair()
     await a.send("b", bytes(4 * MIB), timeout=HUNG_SECONDS)  # never received: it takes all the room

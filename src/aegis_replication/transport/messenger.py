@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Buffer, Collection, Mapping
+from collections.abc import Buffer, Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import repeat
 from random import Random
@@ -13,6 +13,7 @@ import msgspec
 
 from aegis_replication._base.arguments import as_real_number
 from aegis_replication._base.ids import NodeId, parse_node_id
+from aegis_replication._base.lifecycle import LifecycleLock
 from aegis_replication._core.protocol.wire import Hello, Limits
 from aegis_replication.errors import (
     ConfigError,
@@ -46,6 +47,8 @@ from aegis_replication.transport.tls import Tls, load_credentials
 
 TIMEOUT_SECONDS: Final = 10.0
 STOP_SECONDS: Final = 10.0  # at most, for the last messages to arrive
+ASK_SECONDS: Final = 0.1  # between a waiting sender's requests for room, which a slow receiver rarely grants unasked
+BUSY_SECONDS: Final = 0.05  # after which calls that needn't wait yield to the event loop, for the keepalives
 
 type Peers = Mapping[str, str] | Mapping[int, str] | Collection[int | str]
 
@@ -93,6 +96,9 @@ class Messenger:
         self._inbox: deque[tuple[Incoming, bytes]] = deque()
         self._inbox_changed = asyncio.Event()
         self._handler = _Handler(self)
+        self._lifecycle_lock = LifecycleLock()
+        self._now: Callable[[], float]  # the event loop's clock, once started
+        self._yield_time: float | None = None  # None until the first call in each iteration of the event loop
         self.set_peers(peers)
 
     async def __aenter__(self) -> Self:
@@ -106,10 +112,11 @@ class Messenger:
         """Listen, and keep connecting to the peers in the background. Raises ConfigError if the port is taken."""
         if self._state != "new":
             raise Unusable(f"messenger {self.id} was started or stopped before: create a new one")
-        self._state = "running"
-        self._handler.report = Reporter(f"node={self.id}", asyncio.get_running_loop().time)
+        self._state, self._now = "running", asyncio.get_running_loop().time
+        self._handler.report = Reporter(f"node={self.id}", self._now)
         try:
-            await self._transport.start(self._handler)
+            async with self._lifecycle_lock.held():
+                await self._transport.start(self._handler)
         except BaseException:
             await self.stop()
             raise
@@ -118,10 +125,9 @@ class Messenger:
     async def stop(self) -> None:
         """Wait at most 10 seconds for sent messages to arrive at the connected peers, and disconnect.
 
-        Messages that weren't received here are discarded. Waiting calls raise Unusable, and `async for` ends.
+        Messages that weren't received here are discarded. Waiting calls raise Unusable, and `async for` ends. A call
+        during another one waits too.
         """
-        if self._state == "stopped":
-            return
         self._state = "stopped"
         self._inbox.clear()
         self._inbox_changed.set()
@@ -132,7 +138,7 @@ class Messenger:
                 async with asyncio.timeout(STOP_SECONDS):
                     await self._wait_arrived()
         finally:
-            await self._transport.stop()
+            await self._lifecycle_lock.finish(self._disconnect)
 
     async def send(self, target: int | str, message: Buffer, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Queue `message` for the node `target`, which may be this one. A return doesn't prove that it will arrive.
@@ -149,7 +155,7 @@ class Messenger:
             raise LimitExceeded("the message", size, MESSAGE_BYTES_MAX, remedy="split it into several messages")
         if timeout is not TIMEOUT_SECONDS:
             timeout = _seconds_of(timeout)
-        if outgoing.position >= outgoing.limit or outgoing.waiter_count or self._state != "running":
+        if outgoing.position >= outgoing.limit or outgoing.waiter_count or self._state != "running" or self._is_busy():
             await self._wait_room(outgoing, timeout)
         if size >= BATCH_BYTES:
             outgoing.position += size + OVERHEAD_BYTES
@@ -168,10 +174,14 @@ class Messenger:
         `async for sender, message in messenger` repeats this until `stop`. A call that is cancelled, as by
         `asyncio.timeout`, loses no message. Raises Unusable unless the messenger is running.
         """
+        if self._inbox and self._is_busy():
+            await asyncio.sleep(0)
+            self._begin_work()
         while not self._inbox:
             self._check_running()
             self._inbox_changed.clear()
             await self._inbox_changed.wait()
+            self._begin_work()
         incoming, message = self._inbox.popleft()
         cost = len(message) + OVERHEAD_BYTES
         incoming.held_bytes -= cost
@@ -214,6 +224,8 @@ class Messenger:
         for peer in sorted(names - self._outgoing.keys()):
             self._outgoing[peer] = Outgoing(peer, self._send_packet)
             self._incoming[peer] = Incoming(peer, self._send_packet)
+            if self._state == "running":  # a MemoryNetwork doesn't reconnect a peer that was removed only for a moment
+                self._outgoing[peer].send_position()
 
     def _find_outgoing(self, target: int | str) -> Outgoing:
         """Return the state of the peer `target`. Raises InvalidArgument if it is none."""
@@ -229,23 +241,49 @@ class Messenger:
         if self._state == "stopped":
             raise Unusable(f"messenger {self.id} is stopped: create a new one")
 
+    def _is_busy(self) -> bool:
+        """Return whether the program has been sending or receiving for too long without yielding to the event loop."""
+        if self._yield_time is None:
+            self._begin_work()
+            return False
+        return self._now() > self._yield_time
+
+    def _begin_work(self) -> None:
+        """Let the current task use the event loop for BUSY_SECONDS."""
+        if self._yield_time is None:
+            asyncio.get_running_loop().call_soon(self._end_work)
+        self._yield_time = self._now() + BUSY_SECONDS
+
+    def _end_work(self) -> None:
+        """Note that the event loop has begun another iteration."""
+        self._yield_time = None
+
     async def _wait_room(self, outgoing: Outgoing, seconds: float) -> None:
         """Wait behind earlier calls until a message may be sent. Raises the errors of `send`."""
         outgoing.waiter_count += 1
         try:
-            async with asyncio.timeout(seconds), outgoing.turn:
-                has_asked = False
+            async with asyncio.timeout(seconds) as limit, outgoing.turn:
+                self._check_running()
+                if self._is_busy():
+                    deadline = limit.when()
+                    limit.reschedule(None)  # the peer isn't to blame for this wait
+                    await asyncio.sleep(0)
+                    limit.reschedule(deadline)
+                should_ask = True  # a MemoryNetwork that is cut for a moment loses packets without a disconnection
                 while True:
                     self._check_running()
                     if self._find_outgoing(outgoing.peer) is not outgoing:
                         raise Unavailable(f"{outgoing.peer} was removed and added again during the call: send again")
                     if outgoing.position < outgoing.limit:
+                        self._begin_work()
                         return
-                    if not has_asked:  # a MemoryNetwork that is cut for a moment loses packets without a disconnection
+                    if should_ask:
                         outgoing.send_position()
-                        has_asked = True
                     outgoing.changed.clear()
-                    await outgoing.changed.wait()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(ASK_SECONDS if outgoing.is_connected else None):
+                            await outgoing.changed.wait()
+                    should_ask = not outgoing.changed.is_set()
         except TimeoutError:
             raise self._timeout_error(outgoing, seconds) from None
         finally:
@@ -272,6 +310,12 @@ class Messenger:
             while outgoing.is_connected and outgoing.arrived < outgoing.position:
                 outgoing.changed.clear()
                 await outgoing.changed.wait()
+
+    async def _disconnect(self) -> None:
+        """Stop the transport, and end the waits of other calls of `stop`."""
+        await self._transport.stop()
+        for outgoing in self._outgoing.values():
+            outgoing.on_disconnected()
 
     def _send_packet(self, target: NodeId, packet: bytes, is_bulk: bool) -> None:
         """Hand a packet to the transport, or to this node's own handler."""

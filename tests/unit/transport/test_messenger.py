@@ -78,6 +78,63 @@ async def test_waiting_calls_send_in_their_order_and_a_cancelled_one_sends_nothi
 
 
 @with_pair
+async def test_send_goes_on_once_a_slow_peer_has_made_any_room(
+    network: MemoryNetwork, a: Messenger, b: Messenger
+) -> None:
+    await a.send("b", b"small")
+    await a.send("b", bytes(WINDOW_BYTES - OVERHEAD_BYTES - 1))
+    waiting = asyncio.create_task(a.send("b", b"later"))
+    await asyncio.sleep(1)
+
+    await b.receive()
+
+    await waiting
+
+
+@with_pair
+async def test_busy_sender_and_receiver_let_the_event_loop_run(
+    network: MemoryNetwork, a: Messenger, b: Messenger
+) -> None:
+    loop: Any = asyncio.get_running_loop()
+
+    async def has_yielded(call: Callable[[], Awaitable[Any]]) -> bool:
+        keepalive = asyncio.Event()
+        loop.call_soon(keepalive.set)
+        for _ in range(3):
+            await call()
+            loop.now += 1  # the program computes
+        return keepalive.is_set()
+
+    assert await has_yielded(lambda: a.send("b", b"", timeout=1e-9))
+    await asyncio.sleep(1)
+    assert await has_yielded(b.receive)
+
+
+@with_pair
+async def test_send_that_yields_keeps_its_place(network: MemoryNetwork, a: Messenger, b: Messenger) -> None:
+    loop: Any = asyncio.get_running_loop()
+    await a.send("b", b"1")
+    loop.now += 1
+    third = asyncio.create_task(a.send("b", b"3"))
+
+    await a.send("b", b"2")
+    await third
+
+    assert [(await b.receive())[1] for _ in range(3)] == [b"1", b"2", b"3"]
+
+
+@with_pair
+async def test_peer_that_is_removed_for_a_moment_is_connected_again(
+    network: MemoryNetwork, a: Messenger, b: Messenger
+) -> None:
+    a.set_peers([])
+    a.set_peers(["b"])
+    await asyncio.sleep(1)
+
+    assert a.connected() == {"b"}
+
+
+@with_pair
 async def test_lost_messages_give_back_their_room(network: MemoryNetwork, a: Messenger, b: Messenger) -> None:
     await a.send("b", FULL)
     network.cut("a", "b")
