@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from aegis_replication.errors import Retryable, Unavailable
+from aegis_replication.errors import Retryable, Unavailable, Unusable
 from aegis_replication.hash import HashRing
 from aegis_replication.transport import MemoryNetwork, Messenger
 from aegis_replication.vector_clock import DottedVersionVectorSet as Versions
@@ -94,14 +94,18 @@ class Node:
     # --- as the holder of copies ---
 
     async def serve(self) -> None:
-        async for sender, raw in self.messenger:
-            message = json.loads(raw)
-            if "request" in message:
-                held = self.merge(message["home"], message["key"], message["written"])
-                with suppress(Retryable):  # the sender's timeout covers a missing reply
-                    await self.send(sender, reply=message["request"], held=held.to_json())
-            elif (reply := self.replies.get(message["reply"])) and not reply.done():
-                reply.set_result(Versions.from_json(message["held"]))
+        async with asyncio.TaskGroup() as answers:  # a reply to a node that has died must not hold up the others
+            async for sender, raw in self.messenger:
+                message = json.loads(raw)
+                if "request" in message:
+                    answers.create_task(self.answer(sender, message))
+                elif (reply := self.replies.get(message["reply"])) and not reply.done():
+                    reply.set_result(Versions.from_json(message["held"]))
+
+    async def answer(self, sender: str, message: dict[str, Any]) -> None:
+        held = self.merge(message["home"], message["key"], message["written"])
+        with suppress(Retryable, Unusable):  # the sender's timeout covers a missing reply
+            await self.send(sender, reply=message["request"], held=held.to_json())
 
     def merge(self, home: str, key: str, written: str | None) -> Versions:
         """Add a write, if there is one, to the copy that this node holds for `home`, and return that copy."""

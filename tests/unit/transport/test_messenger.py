@@ -1,9 +1,11 @@
 """Tests of a Messenger's flow control, errors and neighbours, in memory and in virtual time."""
 
 import asyncio
+import runpy
 from array import array
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -278,6 +280,27 @@ async def test_raft_nodes_and_messengers_of_the_same_names_share_a_network(
         assert await nodes[await nodes["a"].wait_leader()].propose(Put("key", "value")) == 1
         assert await b.receive() == ("a", b"beside Raft")
         assert network.who_knows("b") == ["a"]
+
+
+def test_example_store_serves_others_while_a_reply_waits_for_a_dead_node() -> None:
+    example = runpy.run_path(str(Path(__file__).parents[3] / "examples" / "sloppy_quorums.py"))
+
+    async def main() -> None:
+        network = MemoryNetwork()
+        a, b, c, _ = nodes = [example["Node"](name) for name in "abcd"]
+        for node in nodes:
+            await node.start(network)
+        await example["connect"](nodes)
+        network.cut("b", "a", one_way=True)
+        await asyncio.sleep(1)
+
+        await a.send("b", request=0, home="b", key="key", written=None)
+        await asyncio.sleep(1)
+
+        assert not (await c.ask("b", "b", "key", None)).values()
+        await asyncio.gather(*(node.stop() for node in nodes))
+
+    virtual_time.run(main())
 
 
 def test_raft_node_drops_a_packet_of_a_programs_own_kind_and_keeps_its_leader(caplog: pytest.LogCaptureFixture) -> None:
