@@ -287,7 +287,7 @@ def test_example_store_serves_others_while_a_reply_waits_for_a_dead_node() -> No
 
     async def main() -> None:
         network = MemoryNetwork()
-        a, b, c, _ = nodes = [example["Node"](name) for name in "abcd"]
+        a, _, c, _ = nodes = [example["Node"](name) for name in "abcd"]
         for node in nodes:
             await node.start(network)
         await example["connect"](nodes)
