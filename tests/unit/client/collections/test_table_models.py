@@ -50,6 +50,15 @@ async def test_update_corrects_an_invalid_row_of_an_earlier_release(cluster, db)
     assert (await heroes.get("1")).age == 30
 
 
+def test_integer_key_may_keep_its_default_none() -> None:
+    class Team(Base, table=True):
+        id: int = Field(default=None, primary_key=True)
+
+    teams = Schema("teams/", Team, None)
+
+    assert teams.decode(b"teams/1", teams.encode(b"teams/1", Team())).id is None
+
+
 def test_frozen_field_is_validated_like_another() -> None:
     class Badge(Base, table=True):
         id: int = Field(primary_key=True, gt=0, frozen=True)
