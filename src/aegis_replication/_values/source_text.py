@@ -29,5 +29,11 @@ def source_text(value: Any) -> str:
 
 @lru_cache(maxsize=1024)
 def _field_names(kind: type) -> tuple[str, ...] | None:
-    """Return the names of the fields of a struct, dataclass or similar class; None for any other."""
-    return None if (fields := field_types(kind)) is None else (*fields,)
+    """Return the names of the fields of a struct, dataclass or similar class; None for any other.
+
+    A field with `repr=False` is left out, because it may hold a secret.
+    """
+    if (fields := field_types(kind)) is None:
+        return None
+    declared = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "__pydantic_fields__", {})
+    return tuple(name for name in fields if name not in declared or declared[name].repr)
