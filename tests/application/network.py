@@ -65,13 +65,13 @@ class Network(MemoryNetwork):
 class _PeerTransport(MemoryPeerTransport):
     """A node's transport, whose incoming packets take time. Those of a connection that has ended are dropped."""
 
-    def put(self, sender: MemoryPeerTransport, packet: bytes, *, bulk: bool) -> bool:
+    def put(self, sender: MemoryPeerTransport, packet: bytes, size: int, *, bulk: bool) -> bool:
         def connection() -> tuple[bool, ...]:
             return sender._reachable_peers.get(self.own.node) is self, sender.own.is_sharded, self.own.is_sharded
 
         def arrive() -> None:
             if connection() == used:
-                MemoryPeerTransport.put(self, sender, packet, bulk=bulk)
+                MemoryPeerTransport.put(self, sender, packet, size, bulk=bulk)
 
         used = connection()
         self._network.carry(sender.own.node, self.own.node, packet, arrive)
