@@ -5,6 +5,7 @@ copy can't be told from a new object, which must not get another one's fields, s
 classes have no room for them, so a table holds them.
 """
 
+import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -245,6 +246,8 @@ def _agree(parts: Mapping[Any, Any], members: _Members) -> bool:
 
 def _differs(value: Any, text: Any) -> bool:
     """Return whether `text` is the JSON of another value. A serializer's own form proves nothing."""
+    if (value is None) != (bytes(text) == b"null"):
+        return not isinstance(value, float) or math.isfinite(value)  # JSON may have null for an infinity or a NaN
     if isinstance(value, _SCALARS):
         with suppress(*UNDECODABLE, TypeError, ValueError):
             return bool(msgspec.json.decode(text, type=type(value), strict=type(value) is not int) != value)

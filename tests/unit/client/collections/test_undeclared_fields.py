@@ -137,6 +137,23 @@ def test_sorted_item_without_texts_of_its_own_does_not_get_the_fields_of_another
         assert slot.get("guest") in (None, slot.get("at", slot)["day"])
 
 
+def test_sorted_items_that_differ_only_in_a_none_do_not_get_the_fields_of_each_other() -> None:
+    @dataclass
+    class Seat:
+        owner: str | None
+
+    @dataclass
+    class Row:
+        seats: list[Seat]
+
+        def __post_init__(self) -> None:
+            self.seats.sort(key=lambda seat: seat.owner is None)
+
+    row = read(Row, {"seats": [{"owner": None, "is_paid": False}, {"owner": "ada", "is_paid": True}]})
+
+    assert written(Row, row)["seats"] == [{"owner": "ada"}, {"owner": None}]
+
+
 def test_class_without_fields_and_item_of_a_deque_keep_their_fields() -> None:
     class Empty(pydantic.BaseModel):
         pass
