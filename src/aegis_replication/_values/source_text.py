@@ -22,18 +22,13 @@ def source_text(value: Any) -> str:
         if kind is tuple:
             return f"({items},)" if len(value) == 1 else f"({items})"
         return f"[{items}]" if kind is list else f"{{{items}}}" if kind is set else f"frozenset({{{items}}})"
-    if (names := _field_names(kind)) is None:
-        return repr(value)
-    return f"{kind.__name__}({', '.join(f'{name}={source_text(getattr(value, name))}' for name in names)})"
+    # The class's own text decides which fields are shown, because it may hide a secret.
+    text, fields = repr(value), {name: getattr(value, name) for name in _field_names(kind)}
+    shown = [f"{name}={source_text(each)}" for name, each in fields.items() if f"{name}={each!r}" in text]
+    return f"{kind.__name__}({', '.join(shown)})" if shown else text
 
 
 @lru_cache(maxsize=1024)
-def _field_names(kind: type) -> tuple[str, ...] | None:
-    """Return the names of the fields of a struct, dataclass or similar class; None for any other.
-
-    A field with `repr=False` is left out, because it may hold a secret.
-    """
-    if (fields := field_types(kind)) is None:
-        return None
-    declared = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "__pydantic_fields__", {})
-    return tuple(name for name in fields if name not in declared or declared[name].repr)
+def _field_names(kind: type) -> tuple[str, ...]:
+    """Return the names of the fields of a struct, dataclass or similar class; none for any other."""
+    return (*(field_types(kind) or ()),)

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+import attrs
+import msgspec
 import pydantic
 import pytest
 
@@ -19,6 +21,20 @@ class ModelLogin(pydantic.BaseModel):
     password: str = pydantic.Field(repr=False)
 
 
-@pytest.mark.parametrize("kind", [Login, ModelLogin])
+@attrs.define
+class AttrsLogin:
+    name: str
+    password: str = attrs.field(repr=False)
+
+
+class MaskedLogin(msgspec.Struct):
+    name: str
+    password: str
+
+    def __repr__(self) -> str:
+        return f"MaskedLogin(name={self.name!r}, password=***)"
+
+
+@pytest.mark.parametrize("kind", [Login, ModelLogin, AttrsLogin, MaskedLogin])
 def test_field_that_repr_hides_is_left_out(kind):
     assert source_text([kind(name="ada", password="secret")]) == f"[{kind.__name__}(name='ada')]"
