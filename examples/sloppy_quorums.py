@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from aegis_replication.errors import Retryable, Unavailable, Unusable
+from aegis_replication.errors import InvalidArgument, Retryable, Unavailable, Unusable
 from aegis_replication.hash import HashRing
 from aegis_replication.transport import MemoryNetwork, Messenger
 from aegis_replication.vector_clock import DottedVersionVectorSet as Versions
@@ -104,7 +104,8 @@ class Node:
 
     async def answer(self, sender: str, message: dict[str, Any]) -> None:
         held = self.merge(message["home"], message["key"], message["written"])
-        with suppress(Retryable, Unusable):  # the sender's timeout covers a missing reply
+        # The sender may be down, or no longer a peer, and this node may have stopped.
+        with suppress(Retryable, InvalidArgument, Unusable):  # the sender's timeout covers a missing reply
             await self.send(sender, reply=message["request"], held=held.to_json())
 
     def merge(self, home: str, key: str, written: str | None) -> Versions:

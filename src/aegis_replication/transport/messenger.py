@@ -49,6 +49,7 @@ TIMEOUT_SECONDS: Final = 10.0
 STOP_SECONDS: Final = 10.0  # at most, for the last messages to arrive
 ASK_SECONDS: Final = 0.1  # between a waiting sender's requests for room, which a slow receiver rarely grants unasked
 BUSY_SECONDS: Final = 0.05  # after which calls that needn't wait yield to the event loop, for the keepalives
+PAUSE_SHARE: Final = 0.02  # of the busy time, for which they yield: a keepalive needs several iterations of the loop
 
 type Peers = Mapping[str, str] | Mapping[int, str] | Collection[int | str]
 
@@ -175,7 +176,7 @@ class Messenger:
         `asyncio.timeout`, loses no message. Raises Unusable unless the messenger is running.
         """
         if self._inbox and self._is_busy():
-            await asyncio.sleep(0)
+            await self._pause()
             self._begin_work()
         while not self._inbox:
             self._check_running()
@@ -248,6 +249,11 @@ class Messenger:
             return False
         return self._now() > self._yield_time
 
+    async def _pause(self) -> None:
+        """Leave the event loop to the transport, for longer after longer work."""
+        overrun = self._now() - (self._yield_time or 0)
+        await asyncio.sleep(PAUSE_SHARE * min(BUSY_SECONDS + overrun, 2))
+
     def _begin_work(self) -> None:
         """Let the current task use the event loop for BUSY_SECONDS."""
         if self._yield_time is None:
@@ -260,15 +266,23 @@ class Messenger:
 
     async def _wait_room(self, outgoing: Outgoing, seconds: float) -> None:
         """Wait behind earlier calls until a message may be sent. Raises the errors of `send`."""
+        loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+
+        def expire() -> None:
+            """End the call, unless the peer has room and only this node's busy tasks hold it up."""
+            nonlocal timer
+            if outgoing.position < outgoing.limit:
+                timer = loop.call_later(BUSY_SECONDS, expire)
+            else:
+                limit.reschedule(0)
+
+        timer = loop.call_later(seconds, expire)
         outgoing.waiter_count += 1
         try:
-            async with asyncio.timeout(seconds) as limit, outgoing.turn:
+            async with limit, outgoing.turn:
                 self._check_running()
                 if self._is_busy():
-                    deadline = limit.when()
-                    limit.reschedule(None)  # the peer isn't to blame for this wait
-                    await asyncio.sleep(0)
-                    limit.reschedule(deadline)
+                    await self._pause()
                 should_ask = True  # a MemoryNetwork that is cut for a moment loses packets without a disconnection
                 while True:
                     self._check_running()
@@ -287,6 +301,7 @@ class Messenger:
         except TimeoutError:
             raise self._timeout_error(outgoing, seconds) from None
         finally:
+            timer.cancel()
             outgoing.waiter_count -= 1
 
     def _timeout_error(self, outgoing: Outgoing, seconds: float) -> Overloaded | Unavailable:

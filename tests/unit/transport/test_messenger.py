@@ -101,7 +101,7 @@ async def test_busy_sender_and_receiver_let_the_event_loop_run(
 
     async def has_yielded(call: Callable[[], Awaitable[Any]]) -> bool:
         keepalive = asyncio.Event()
-        loop.call_soon(keepalive.set)
+        loop.call_soon(loop.call_soon, loop.call_soon, loop.call_soon, keepalive.set)  # it takes several iterations
         for _ in range(3):
             await call()
             loop.now += 1  # the program computes
@@ -110,6 +110,21 @@ async def test_busy_sender_and_receiver_let_the_event_loop_run(
     assert await has_yielded(lambda: a.send("b", b"", timeout=1e-9))
     await asyncio.sleep(1)
     assert await has_yielded(b.receive)
+
+
+@with_pair
+async def test_busy_senders_do_not_time_out_while_the_peer_has_room(
+    network: MemoryNetwork, a: Messenger, b: Messenger
+) -> None:
+    loop: Any = asyncio.get_running_loop()
+    await a.send("b", b"")
+
+    async def work() -> None:
+        for _ in range(3):
+            await a.send("b", b"", timeout=0.5)
+            loop.now += 0.2  # the program computes
+
+    await asyncio.gather(*(work() for _ in range(6)))
 
 
 @with_pair
@@ -287,7 +302,7 @@ def test_example_store_serves_others_while_a_reply_waits_for_a_dead_node() -> No
 
     async def main() -> None:
         network = MemoryNetwork()
-        a, _, c, _ = nodes = [example["Node"](name) for name in "abcd"]
+        a, b, c, _ = nodes = [example["Node"](name) for name in "abcd"]
         for node in nodes:
             await node.start(network)
         await example["connect"](nodes)
@@ -297,6 +312,9 @@ def test_example_store_serves_others_while_a_reply_waits_for_a_dead_node() -> No
         await a.send("b", request=0, home="b", key="key", written=None)
         await asyncio.sleep(1)
 
+        assert not (await c.ask("b", "b", "key", None)).values()
+        b.messenger.set_peers(["c"])
+        await asyncio.sleep(1)
         assert not (await c.ask("b", "b", "key", None)).values()
         await asyncio.gather(*(node.stop() for node in nodes))
 
