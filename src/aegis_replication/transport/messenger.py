@@ -267,6 +267,7 @@ class Messenger:
     async def _wait_room(self, outgoing: Outgoing, seconds: float) -> None:
         """Wait behind earlier calls until a message may be sent. Raises the errors of `send`."""
         loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+        timer: asyncio.TimerHandle
 
         def expire() -> None:
             """End the call, unless the peer has room and only this node's busy tasks hold it up."""
