@@ -176,7 +176,7 @@ def test_stored_settings_have_only_the_fields_and_defaults_of_earlier_releases()
 
 
 def test_report_of_the_previous_release_has_no_sizes():
-    fields = msgpack.decode(msgpack.encode(ReplicaReport()))[:-3]
+    fields = msgpack.decode(msgpack.encode(ReplicaReport()))[:-4]
 
     assert msgpack.decode(msgpack.encode([*fields, [[], []]]), type=ReplicaReport).measured_bytes is None
 
