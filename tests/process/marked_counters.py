@@ -1,4 +1,4 @@
-"""An engine whose requests have no marks on 0.10.0, and declare their keys on later releases.
+"""An engine whose requests have no marks on 0.11.0, and declare their keys on later releases.
 
 `Increment` and `Count` are encoded like those of counting_engines.py, so counting_client.py can call them.
 """
@@ -9,7 +9,7 @@ from collections import Counter
 from aegis_replication import __version__, storage_engine
 from aegis_replication.storage_engine import Command, Query, Splittable, StorageEngine, handles
 
-Name = str if __version__ == "0.10.0" else storage_engine.ShardKey[str]
+Name = str if __version__ == "0.11.0" else storage_engine.ShardKey[str]
 
 
 class Increment(Command[int], frozen=True, tag=1):

@@ -76,8 +76,8 @@ def has_applied(node: NodeProcess, index: int) -> bool:
         return False
 
 
-def upgrade(cluster: LocalProcesses, name: str, setting: str = HELD_BACK) -> None:
-    del cluster.nodes[name].environment[setting]
+def upgrade(cluster: LocalProcesses, name: str) -> None:
+    del cluster.nodes[name].environment[HELD_BACK]
     restart(cluster, name)
 
 
@@ -88,9 +88,12 @@ def switch_release(cluster: LocalProcesses, name: str, source: Path) -> None:
     restart(cluster, name)
 
 
-def restart(cluster: LocalProcesses, name: str) -> None:
+def restart(cluster: LocalProcesses, name: str, *, kills: bool = False) -> None:
     node = cluster.nodes[name]
-    node.terminate()
+    if kills:
+        node.kill()
+    else:
+        node.terminate()
     reached = group_of(cluster.nodes[cluster.wait_leader()])["committed_index"]
     node.start()
     deadline = time.monotonic() + HUNG_SECONDS
@@ -483,7 +486,8 @@ async def test_adding_marks_by_a_rolling_deploy_keeps_every_acknowledged_write(t
                 def deploy() -> None:
                     wait_for_old_client()
                     for name in sorted(cluster.nodes):
-                        upgrade(cluster, name, "PYTHONPATH")
+                        del cluster.nodes[name].environment["PYTHONPATH"]
+                        restart(cluster, name, kills=True)  # after a clean stop, it wouldn't replay its log
                         wait_for_old_client()
 
                 deploying = asyncio.create_task(asyncio.to_thread(deploy))

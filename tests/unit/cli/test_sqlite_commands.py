@@ -11,14 +11,13 @@ from aegis_replication import sync
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication._server.engines import handlers
 from aegis_replication.cli import exit_codes
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.state_machine._sql_query import SqlQuery
 from aegis_replication.state_machine.own import ENVELOPE_PREFIXES
 from aegis_replication.storage_engine import Command, StorageEngine, handles
 from tests.support.free_ports import addresses
-from tests.support.sqlite_clusters import Scripted, query, scripted
+from tests.support.sqlite_clusters import query, scripted
 from tests.support.sqlite_files import contents, write
 from tests.support.sqlite_votes import Count, SplittableVotes, Vote, Votes
 
@@ -165,14 +164,6 @@ def test_cluster_without_an_sqlite_engine_says_so(aegis, serve, engine, tmp_path
     for words in ("sql", "select 1"), ("export", str(tmp_path / "out.db")):
         assert "doesn't run an SQLiteEngine" in aegis(*words).err
     assert not [*tmp_path.iterdir()]
-
-
-def test_nodes_of_the_previous_release_refuse_sql_but_can_be_exported(aegis, serve, monkeypatch, tmp_path):
-    monkeypatch.setattr(handlers, "SQL_PREFIX", b"unknown")
-    serve(Scripted)
-
-    assert "upgrade them" in aegis("sql", "select 1").err
-    assert aegis("export", str(tmp_path / "out.db")).code == 0
 
 
 @pytest.mark.parametrize("shards", [None, 2])

@@ -14,6 +14,7 @@ def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if "has replaced them" in each.getMessage()]
 
 
+@pytest.mark.posix("a received snapshot can't replace a checkpoint of the same entry")
 @pytest.mark.parametrize(("is_lost", "found"), [(True, "were missing"), (False, "ended at entry")])
 @in_virtual_time
 async def test_a_start_warns_of_lost_or_older_files(is_lost, found, tmp_path, caplog):
