@@ -83,7 +83,8 @@ class Node:
         if node != self.name and node not in self.messenger.connected():
             raise Unavailable(f"{node} is down")  # `send` would wait for it
         number = next(self.numbers)
-        reply = self.replies[number] = asyncio.get_running_loop().create_future()
+        reply: asyncio.Future[Versions] = asyncio.get_running_loop().create_future()
+        self.replies[number] = reply
         try:
             async with asyncio.timeout(REPLY_SECONDS):
                 await self.send(node, request=number, home=home, key=key, written=written and written.to_json())
