@@ -1,5 +1,6 @@
 """Tests of the record format: a record is valid only if it is unchanged and at its original position."""
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -110,7 +111,10 @@ def test_header_search_ignores_stale_and_foreign_records(count: int, gap: int, n
 def test_record_bodies_round_trip(body: HardStateBody | BaseBody | FirstBody) -> None:
     types = {HardStateBody: RecordType.HARD_STATE, BaseBody: RecordType.BASE, FirstBody: RecordType.FIRST}
 
-    assert decode_body(types[type(body)], encode_body(body)) == body
+    decoded = decode_body(types[type(body)], encode_body(body))
+
+    assert isinstance(decoded, type(body))  # that of a hard state also has a floor
+    assert [getattr(decoded, name) for name in body.__struct_fields__] == [*msgspec.structs.astuple(body)]
 
 
 @given(st.integers(0, 255), st.binary(max_size=120))
