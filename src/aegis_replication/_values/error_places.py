@@ -3,18 +3,17 @@
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from types import ModuleType, UnionType
-from typing import Annotated, Any, Final, NotRequired, ReadOnly, Required, get_args, get_origin
+from types import ModuleType
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
-from aegis_replication._values.annotations import field_types, unaliased
+from aegis_replication._values.annotations import alternatives_of, field_types
 from aegis_replication._values.models import unpack_model
 from aegis_replication.errors import UNDECODABLE
 
 _LAST_PATH: Final = re.compile(r"`\$([^`]*)`$")  # earlier paths lie within a model
 _STEP: Final = re.compile(r"\[[^]]*]|.[^.[]*")
-_WRAPPERS: Final = Annotated, NotRequired, ReadOnly, Required
 
 type _Encoded = bytes | str | msgspec.Raw
 type _Place = tuple[str, Any, msgspec.Raw]  # the step that leads there, its type, and its value
@@ -32,18 +31,10 @@ def name_place(
     steps = _STEP.findall(found[1].removeprefix(within))
     with suppress(Exception):  # of a hook, too. The remaining steps stay as they are
         for position, step in enumerate(steps):
-            places = (_enter(member, encoded, step, codec) for member in _members(kind))
+            places = (_enter(member, encoded, step, codec) for member in alternatives_of(kind))
             steps[position], kind, encoded = next(filter(None, places))
     path = f"{root}{''.join(steps)}".removeprefix(".")
     return f"{problem[: found.start()]}`{path}`" if path else problem
-
-
-def _members(hint: Any) -> list[Any]:
-    """Return the members of a union, or else the type itself, without aliases and metadata."""
-    if get_origin(hint) is UnionType:
-        return [member for each in get_args(hint) for member in _members(each)]
-    inner = get_args(hint)[0] if get_origin(hint) in _WRAPPERS else unaliased(hint)
-    return [hint] if inner is hint else _members(inner)
 
 
 def _enter(hint: Any, encoded: _Encoded, step: str, codec: ModuleType) -> _Place | None:
