@@ -1,4 +1,4 @@
-"""What a RaftNode that follows tells its caller about the leader, in virtual time."""
+"""A RaftNode that follows tells its caller the leader's name and address. These tests use virtual time."""
 
 import asyncio
 

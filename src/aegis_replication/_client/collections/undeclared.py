@@ -264,7 +264,7 @@ def _parts_in(owner: Any, layout: _Layout, members: _Members) -> dict[Any, Any]:
 
 
 class _Layout(NamedTuple):
-    """Where the JSON of a class has its fields."""
+    """The names or positions under which the JSON of a class has its fields."""
 
     places: tuple[tuple[str, tuple[str | int, ...]], ...]  # each field, with its possible names or its position
     known: frozenset[str | int]  # all names or positions that aren't undeclared

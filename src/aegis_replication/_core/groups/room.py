@@ -53,7 +53,7 @@ class Rooms:
 
     @property
     def spare_bytes(self) -> int | None:
-        """This node's room for more data; None if it is plenty."""
+        """The bytes of further data that this node has room for; None if it has plenty."""
         return self._own.room_bytes if self._own.room_bytes < PLENTY_BYTES else None
 
     def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects) -> None:

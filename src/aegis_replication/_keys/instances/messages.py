@@ -136,7 +136,7 @@ CHECKED_SUFFIX: Final = " (checked)"
 
 ARRAY_LABEL: Final = "<array>"
 MAP_LABEL: Final = "<map>"
-"""What the alternatives of a union add to a path in place of a tag, if their parts could otherwise share a path.
+"""The labels that a union's alternatives add to a path in place of a tag, if their parts could otherwise share it.
 
 They have no parentheses, so that a node of 0.11.0 ignores such a record. It would compare it with both alternatives.
 """
