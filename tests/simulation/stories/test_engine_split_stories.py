@@ -195,7 +195,7 @@ def test_migration_while_all_copies_fail_does_not_reach_the_other_half(story: St
     cluster = story.cluster
     story.freeze()
 
-    story.client.run(story.client.call(Migrate(cluster.history.new_call(KEPT, is_atomic=False)), KEPT))
+    story.client.run(story.client.call(Migrate(cluster.history.new_migration(KEPT)), KEPT))
     cluster.run(cluster.period_ms)
     cluster.watch.unable_to_copy.clear()
 

@@ -1,5 +1,6 @@
 """Checks what clients are told. Each key holds the list of the calls that have written it, so no model is needed."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
@@ -8,6 +9,8 @@ from typing import Final, TypeAlias
 from aegis_replication.errors import InvariantBroken
 
 KEYS: Final = tuple("abcdefghijkl")
+NOTE_KEYS: Final = dict(zip(KEYS, reversed(KEYS), strict=True))
+"""For each key, the key under which an engine stores its note. That often belongs to another shard."""
 
 Rows: TypeAlias = dict[str, tuple[int, ...]]
 """For each key, the numbers of the calls that have written it, in order."""
@@ -21,6 +24,7 @@ class History:
         self._written: list[set[str]] = []  # the keys that each call may write, by its number
         self._atomic: set[int] = set()
         self._misrouted: set[int] = set()
+        self._migrations: set[int] = set()
 
     def new_call(self, keys: Iterable[str], *, is_atomic: bool) -> int:
         """Return the number of a new write of `keys`."""
@@ -33,6 +37,11 @@ class History:
     def new_misrouted_call(self) -> int:
         """Return the number of a write that its shard must refuse as a whole."""
         self._misrouted.add(call := self.new_call((), is_atomic=False))
+        return call
+
+    def new_migration(self, keys: Iterable[str] = KEYS) -> int:
+        """Return the number of a new write of `keys` and their notes."""
+        self._migrations.add(call := self.new_call(keys, is_atomic=False))
         return call
 
     def on_aborted(self, call: int) -> None:
@@ -65,6 +74,13 @@ class History:
         self.on_read(rows, lengths, who)
         if any(rows.get(key, ())[-1:] != (call,) for key in lengths):
             raise InvariantBroken("each answer is exact", f"{who} has {rows} as the result of call {call}")
+
+    def check_notes(self, notes: Counter[str]) -> None:
+        """Check the sums of all shards' notes. All keys must have been read at rest."""
+        for key, calls in self._rows.items():
+            if (found := notes[NOTE_KEYS[key]]) != (expected := len(self._migrations.intersection(calls))):
+                detail = f"the notes of {key} count {found} of its {expected} migrations"
+                raise InvariantBroken("misplaced data stays in exactly one half", detail)
 
     def check_transactions(self) -> None:
         """Check that the atomic calls are whole, and fit one serial order. All keys must have been read at rest."""

@@ -39,7 +39,7 @@ class EngineSplitRun(Run):
     counted = (
         *faults.FAULT_COUNTERS,
         *("reply_lost", "call_rerouted", "query_waited", "committed_across_shards"),
-        *("batch_divided_again", "misrouted_refused"),
+        *("batch_divided_again", "misrouted_refused", "misplaced_note_kept"),
     )
     cluster: SplitCluster
 

@@ -4,6 +4,7 @@ from typing import Any
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus import internal
+from aegis_replication._core.keys.services import KeyServices
 from aegis_replication._core.replica.comparison import Comparison, StateComparison
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import StateKept
@@ -25,6 +26,12 @@ bugs.add(
     "differing_replica_answers",
     "a replica whose state differs still answers clients",
     instead(Replacement, "is_fenced", False),
+)
+
+bugs.add(
+    "watch_outlives_repair",
+    "a watch continues from a revision of a replica whose state has differed",
+    instead(KeyServices, "_lift_after_repair", lambda services: False),
 )
 
 
