@@ -1,8 +1,10 @@
 """Collections of SQLModel's models with `table=True`, which validate nothing by themselves."""
 
 from datetime import datetime
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import field_serializer, field_validator
 from sqlalchemy.orm import registry
 from sqlmodel import Field, SQLModel
 
@@ -38,6 +40,35 @@ def test_row_comes_back_with_its_declared_types() -> None:
 
 def test_invalid_row_of_an_earlier_release_is_read_as_it_was_stored() -> None:
     assert HEROES.decode(b"heroes/1", b'{"id": 1, "age": -1}').age == -1
+
+
+class Visit(Base, table=True):
+    id: UUID = Field(default_factory=uuid4, primary_key=True)
+    at: datetime
+    name: str = ""
+
+    @field_serializer("at")
+    def as_text(self, at):
+        return at.isoformat()
+
+    @field_validator("name")
+    @classmethod
+    def stripped(cls, name):
+        return name.strip()
+
+
+def test_row_keeps_its_declared_types_after_its_class_has_gained_and_lost_fields() -> None:
+    stored = b'[{"at": "2027-01-01T00:00:00", "removed": 1}]'
+
+    [visit] = Schema("visits/", list[Visit], None).decode(b"visits/1", stored)
+
+    assert visit.at == datetime(2027, 1, 1)
+
+
+def test_row_that_a_validator_would_change_is_read_as_it_was_stored() -> None:
+    stored = b'{"at": "2027-01-01T00:00:00", "name": " Ada"}'
+
+    assert Schema("visits/", Visit, None).decode(b"visits/1", stored).name == " Ada"
 
 
 @story
