@@ -24,4 +24,4 @@ if __name__ == "__main__":
         handler = bound_handlers(engine)[type(command := script(MIGRATION))]
         engine.open(Path(made))
         with engine.dry_run(), Path(sys.argv[1]).open("xb") as file:
-            file.write(engine._aegis_record(partial(handler, command))[1])
+            file.write(engine._aegis_writer.record(partial(handler, command))[1])

@@ -26,4 +26,4 @@ if __name__ == "__main__":
         add_revision(directory, 1, REVISION)
         serve = engine._SQLiteEngine__write
         with engine.dry_run(), Path(sys.argv[1]).open("xb") as file:
-            file.write(engine._aegis_record(lambda: serve(engine.run_alembic, directory))[1])
+            file.write(engine._aegis_writer.record(lambda: serve(engine.run_alembic, directory))[1])

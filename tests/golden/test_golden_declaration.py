@@ -14,7 +14,7 @@ def test_replay_stores_the_declaration_and_verifies_the_checksum(tmp_path, monke
     with closing(engine := scripted(schema="")()):
         engine.open(tmp_path)
         engine.begin()
-        engine._aegis_replay(Path(__file__).with_name("declaration-16.recording").read_bytes())
+        engine._aegis_writer.replay(Path(__file__).with_name("declaration-16.recording").read_bytes())
         engine.commit()
 
     assert tables_in(tmp_path / "engine.db")["orders"] == [(2**32 + 2, "bob", 2**32 + 2)]

@@ -13,7 +13,7 @@ def test_replay_of_a_stored_rebuild_turns_the_keys_to_the_new_table(tmp_path, mo
     with closing(engine := scripted(schema="")()):
         engine.open(tmp_path)
         engine.begin()
-        engine._aegis_replay(Path(__file__).with_name("rebuild-16.recording").read_bytes())
+        engine._aegis_writer.replay(Path(__file__).with_name("rebuild-16.recording").read_bytes())
         engine.commit()
 
     expected = {"alembic_version": [("r1",)], "parents": [(2, None, "b")], "children": [(2,)]}

@@ -34,7 +34,7 @@ class Canary:
         """Give a node's replica the value `wrong_value(node)`, as faulty hardware would."""
         state, wrong = self._state(node), wrong_value(node)
         if isinstance(state, Path):  # through the engine's own connection, or it would notice an edit
-            writer = self.replica(node).commands.parts.own._machine.engine._SQLiteEngine__writer
+            writer = self.replica(node).commands.parts.own._machine.engine._aegis_writer
             writer.settle()
             if is_in_transaction(writer):
                 raise Unavailable(f"{node.name} is applying a batch")

@@ -78,10 +78,10 @@ class CommandMark(Protocol):
     def __call__(self, method: Callable[Concatenate[Any, P], R], /) -> MarkedMethod[P, R, Command[R]]: ...
 
 
-class Engine(Protocol):
-    """An SQLiteEngine, which a client doesn't import."""
+class Engine:
+    """The base by which a client knows an SQLiteEngine, without importing that class."""
 
-    schema: str
+    __slots__ = ()
 
 
 class AsyncCall[Owner]:

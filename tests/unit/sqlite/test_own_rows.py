@@ -5,7 +5,6 @@ import cProfile
 import sqlite3
 import uuid
 
-import msgspec
 import pytest
 
 import aegis_replication as aegis
@@ -13,6 +12,7 @@ from aegis_replication.sqlite._shards import expression_parser
 from aegis_replication.sqlite._shards.confinement import Confinement
 from aegis_replication.sqlite._shards.declaration import Placement
 from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
+from aegis_replication.sqlite._tape import ENTER, LEAVE, read_recording
 from tests.support import variants
 from tests.support.keyed_sql import Pair, Read, ReadAll, Shard, Write, WriteAll, declared
 from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
@@ -437,7 +437,7 @@ def test_recording_holds_only_the_handlers_own_statements(tmp_path):
     with filled(tmp_path, "ann", "bob") as shard:
         shard(Write("ann", lambda engine: [engine.db.execute(each).rowcount for each in statements]))
 
-        assert [step[0] for step in msgspec.msgpack.decode(shard.recording)[-1][0]] == statements
+        assert read_recording(shard.recording).texts == [ENTER, *statements, LEAVE]
         assert shard.plainly("select id, body from notes where n > 2") == [(5, "5")]
 
 

@@ -41,15 +41,15 @@ def fail_statement(engine):
 
 def replay(work, engine, handler):
     with engine.dry_run():
-        changes = engine._aegis_record(partial(handler, command(work)))[1]
+        changes = engine._aegis_writer.record(partial(handler, command(work)))[1]
     engine.begin()
-    engine._aegis_replay(changes)
+    engine._aegis_writer.replay(changes)
 
 
 def write_then_undo(engine, handler):
     replay("insert into marks select zeroblob(200) from t", engine, handler)
     with engine.trial():
-        engine._aegis_record(partial(handler, command(change)))
+        engine._aegis_writer.record(partial(handler, command(change)))
 
 
 def run_unrecorded(engine, handler):
@@ -60,7 +60,7 @@ def run_unrecorded(engine, handler):
 def run_trial(engine, handler):
     engine.begin()
     with engine.trial():
-        engine._aegis_record(partial(handler, command(change)))
+        engine._aegis_writer.record(partial(handler, command(change)))
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_commit_after_a_large_rollback_survives_a_crash(tmp_path, undo, cache_pa
         engine.open(directory)
 
         undo(engine, handler)
-        engine._aegis_record(partial(handler, command("insert into marks values (1)")))
+        engine._aegis_writer.record(partial(handler, command("insert into marks values (1)")))
         engine.commit()
         engine.flush()
 

@@ -2,8 +2,8 @@
 
 import sqlite3
 from contextlib import suppress
+from functools import partial
 
-import msgspec
 import pytest
 
 import aegis_replication as aegis
@@ -11,6 +11,7 @@ from aegis_replication._server.engines.declarations import bound_handlers
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.sqlite import SQLiteEngine
+from aegis_replication.sqlite._tape import read_recording
 from aegis_replication.storage_engine import ShardKey
 from aegis_replication.testing import check_machine
 from tests.support.sqlite_clusters import _engines_in_virtual_time, command, in_virtual_time, query, running  # noqa: F401
@@ -165,10 +166,11 @@ def test_recording_has_the_same_checksum_with_and_without_a_declaration(tmp_path
         engine.open(directory)
         try:
             with engine.dry_run():
-                changes = "update votes set count = 2 where name = ?1", "delete from votes where name = ?1"
-                for sql in "insert into votes values (?1, 1)", *changes:
+                later = "update votes set count = 2 where name = ?1", "delete from votes where name = ?1"
+                for sql in "insert into votes values (?1, 1)", *later:
                     request = keyed("a", sql)
-                    yield msgspec.msgpack.decode(engine._aegis_record(lambda r=request: handlers[type(r)](r))[1])[1]
+                    _, changes = engine._aegis_writer.record(partial(handlers[type(request)], request))
+                    yield read_recording(changes).header.total
         finally:
             engine.close()
 
