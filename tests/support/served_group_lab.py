@@ -8,7 +8,6 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
-from aegis_replication._core.consensus.peer_info import JOINS_RECORDS, TAKES_SNAPSHOTS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.message_sets import AnyCommand
 from aegis_replication._server.node.probes import replica_status
@@ -67,7 +66,7 @@ class ServedGroupLab(ShardedGroupLab):
             raise Unavailable(f"{address} can't be reached")
         connection = Connection(_Port(self, address), on_replies, on_lost)
         connection.node.connections.append(connection)
-        features = wire.RESERVES_KEYS | JOINS_RECORDS | TAKES_SNAPSHOTS  # the last marks the release as a recent one
+        features = wire.FEATURES
         connection.hello = replace(connection.hello, is_sharded=True, features=features)
         return connection
 

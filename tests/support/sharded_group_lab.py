@@ -12,7 +12,7 @@ from aegis_replication._core.assembly.sharded_groups import ShardedGroups
 from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.messages import HeartbeatReplies, Heartbeats
-from aegis_replication._core.consensus.peer_info import COALESCES_HEARTBEATS, PeerInfo
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.keys.shards.factory import shard_machine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import encode_admin
@@ -75,7 +75,6 @@ class ShardedGroupLab:
             is_sharded=True,
             client_address=name,
             format_highest=self.format_highest,
-            features=COALESCES_HEARTBEATS,
         )
         options = NodeOptions(config=RaftConfig(name, self.initial_voters, **raft), peer_info=peer_info)
         found = disk.recover()

@@ -14,7 +14,8 @@ import msgspec
 import pytest
 
 from aegis_replication._classes.api import StateMachine, command, query
-from aegis_replication._classes.old_data.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
+from aegis_replication._classes.old_data.ordered_sets import OrderedKeys
+from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet
 from tests.support.stores import Node
 
 NAMES = ["ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal", "ida", "jim"]

@@ -64,23 +64,6 @@ def test_raft_node_names_the_missing_founder():
     run(main())
 
 
-def test_setting_that_asks_not_to_wait_is_refused_only_on_an_empty_directory(tmp_path):
-    def founder(name, **options):
-        return aegis.open(tmp_path / name, node_id=name, peers=["a", "b"], **options)
-
-    async def main():
-        with pytest.raises(aegis.ConfigError, match="wait_for_all_founders = false"):
-            await founder("a", wait_for_all_founders=False).start()
-        assert not (tmp_path / "a").exists()
-
-        async with founder("a", wait_for_all_founders=True) as db, founder("b"):
-            await db.put("k", "v", consistency="all")
-        async with founder("a", wait_for_all_founders=False) as db, founder("b"):
-            assert (await db.get("k")).value == b"v"
-
-    run(main())
-
-
 @pytest.mark.parametrize("level", ["quorum", "one"])
 def test_client_that_first_meets_an_emptied_node_without_shards_reads_all_shards(level):
     """The flags of a restored cluster don't name its shards, so an emptied node claims to have none."""

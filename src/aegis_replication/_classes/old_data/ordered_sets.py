@@ -4,10 +4,7 @@ from collections.abc import Callable, Iterator, KeysView
 from operator import and_, or_, sub, xor
 from typing import Any
 
-from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet, as_ordered_set
-
-# The released module `state_machine.ordered_sets` is an alias of this one, and had the sets too.
-__all__ = ["OrderedFrozenSet", "OrderedKeys", "OrderedSet", "as_ordered_set"]
+from aegis_replication._classes.ordered_sets import as_ordered_set
 
 
 class OrderedKeys(KeysView[Any]):

@@ -49,7 +49,7 @@ class Network:
             asyncio.get_running_loop().call_later(self.round_trip, on_replies, packets)
 
         connection = await self.cluster.dial(address, timeout=timeout, on_replies=delay, on_lost=on_lost)
-        fields = {"origin": 1, "features": wire.REPORTS_ORIGIN | wire.SERVES_OBJECTS} | self.hellos.get(address, {})
+        fields = {"origin": 1, "features": wire.REPORTS_ORIGIN} | self.hellos.get(address, {})
         connection.hello = replace(connection.hello, **fields)
         return connection
 

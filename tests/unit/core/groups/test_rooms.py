@@ -3,7 +3,7 @@
 import msgspec
 
 from aegis_replication._core.consensus.messages import RoomReport
-from aegis_replication._core.consensus.peer_info import REPORTS_ROOM, PeerInfo
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.groups.room import PLENTY_BYTES, Rooms
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import RoomMeasured
@@ -14,7 +14,7 @@ VOTERS = ("a", "b", "c")
 def connected() -> Rooms:
     """Return the rooms of node a, whose peer c runs an earlier release."""
     rooms = Rooms("a", 1)
-    rooms.on_connected("b", PeerInfo(features=REPORTS_ROOM), Effects())
+    rooms.on_connected("b", PeerInfo(), Effects())
     rooms.on_connected("c", PeerInfo(), Effects())
     return rooms
 

@@ -9,7 +9,6 @@ import pytest
 
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import digest_of
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.protocol.status import parse_status
@@ -81,7 +80,7 @@ class FakeCluster:
                 on_replies([wire.encode_reply(number, wire.OK, body)[wire.LENGTH.size :]])
 
         self.open.add(node)
-        hello = SimpleNamespace(features=CHECKS_ACCESS)
+        hello = SimpleNamespace(features=0)
         return SimpleNamespace(hello=hello, send=send, close=lambda: self.open.remove(node))
 
 
