@@ -32,9 +32,14 @@ def unknown_fields(form: TypeForm, data: bytes | Raw, path: str) -> set[str]:
     return found
 
 
+def shown_paths(paths: Iterable[str]) -> list[str]:
+    """Return as much of `paths` as a refusal carries, in order."""
+    return [path[:200] for path in sorted(paths)[:_PATHS_SHOWN_MAX]]
+
+
 def format_field_paths(paths: Iterable[str]) -> str:
     """Return paths for a message, each in backticks."""
-    return ", ".join(f"`{path[:200]}`" for path in sorted(paths)[:_PATHS_SHOWN_MAX])
+    return ", ".join(f"`{path}`" for path in shown_paths(paths))
 
 
 def strip_unknown_fields(form: TypeForm, data: bytes | Raw) -> bytes:

@@ -65,6 +65,12 @@ def fit_hello(own: Hello) -> Hello:
     return own if len(encode_hello(own)) <= HELLO_BYTES_MAX - _HELLO_HEADROOM_BYTES else plain
 
 
+class NotAMember(str):
+    """The reason with which `PeerHandler.judge_peer` refuses a caller that may still join."""
+
+    __slots__ = ()
+
+
 class Refusal(NamedTuple):
     """The reason for refusing a connection."""
 

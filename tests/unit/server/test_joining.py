@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication._core.consensus.peer_info import NOT_A_MEMBER, PeerInfo
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._server import joining
 from aegis_replication._server.assembly import LocalPorts, NodeParts
@@ -260,7 +260,12 @@ def test_joined_leader_knows_the_address_of_a_founder_that_is_down(cluster):
     run(main())
 
 
-def test_new_node_finds_its_peers_cluster_although_the_first_to_refuse_it_has_no_data():
+@pytest.mark.parametrize(
+    ("code", "text"),
+    [(wire.REFUSED_AS_STRANGER, "in other words"), (wire.REFUSED_FOR_GOOD, "n1 is not a member (n2, n3)")],
+    ids=["code", "previous release"],
+)
+def test_new_node_finds_its_peers_cluster_although_the_first_to_refuse_it_has_no_data(code, text):
     async def main():
         nodes = Nodes(None)
         await nodes.start("n1")
@@ -270,7 +275,7 @@ def test_new_node_finds_its_peers_cluster_although_the_first_to_refuse_it_has_no
 
         for peer, has_log in ("n2", False), ("n3", True):
             hello = wire.own_hello("aegis", peer, PeerInfo(client_address=peer, has_log=has_log), wire.limits_for(None))
-            node.on_peer_refused(replace(hello, refusal=f"n1{NOT_A_MEMBER}"))
+            node.on_peer_refused(replace(hello, refusal=text, refusal_code=code))
             await asyncio.sleep(1)
 
         assert await finding == "n3"

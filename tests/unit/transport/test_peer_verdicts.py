@@ -7,12 +7,14 @@ import pytest
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import (
     REFUSED_AS_SECOND,
+    REFUSED_AS_STRANGER,
     REFUSED_FOR_GOOD,
     Hello,
     encode_hello,
     read_peer_info,
 )
 from aegis_replication.log import NOTHING, EntryId
+from aegis_replication.transport.handshake import NotAMember
 from tests.support import variants
 from tests.support.free_ports import NOBODY
 
@@ -28,6 +30,16 @@ def judge(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> list[Hello]:
 
     monkeypatch.setattr(sandbox.heard, "judge_peer", judge_peer)
     return asked
+
+
+async def test_peer_that_is_no_member_receives_a_code_of_its_own(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sandbox.heard, "judge_peer", lambda hello: NotAMember("in other words"))
+    transport = await sandbox.peers_port()
+
+    stranger = await sandbox.stranger(transport.address, encode_hello(sandbox.own("n2", target="n1")))
+
+    told = await stranger.hello()
+    assert (told.refusal, told.refusal_code) == ("in other words", REFUSED_AS_STRANGER)
 
 
 async def test_refused_peer_receives_the_reason(sandbox: Any, judge: list[Hello]) -> None:

@@ -13,12 +13,11 @@ from aegis_replication._client.classes.proxies import Ask, InstanceProxy
 from aegis_replication._client.sharing.client import SharedClient
 from aegis_replication.errors import ConfigError, InvalidCommand
 
-_MISSING_CLASS: Final = (" no class ", ", which has no ")  # the refusals of a node with keys, and of a stand-in
 _RETRIES_MAX: Final = 4  # another process may replace the node again before the call arrives
 
 
 class ScriptClient(SharedClient):
-    """A client that supplies a class when the node refuses a call for lack of it, and then repeats the call."""
+    """A client that supplies a class when the node refuses one of its calls as invalid, and then repeats the call."""
 
     def instance[M: StateMachine](self, cls: type[M], key: Text, **options: Any) -> AsyncProxy[M]:
         """Do as `Client.instance`."""
@@ -56,8 +55,11 @@ class ScriptClient(SharedClient):
                 await self._supply(called, refusal, next(retries))
 
     async def _supply(self, called: Any, refusal: InvalidCommand, retries: int) -> None:
-        """Offer the node the class `called`, or the class of that method. Raises `refusal` if that can't help."""
-        if retries == _RETRIES_MAX or not any(words in str(refusal) for words in _MISSING_CLASS):
+        """Offer the node the class `called`, or the class of that method. Raises `refusal` after the last retry.
+
+        The cause of the refusal doesn't matter: the call had no effect, and a node that has this code is left alone.
+        """
+        if retries == _RETRIES_MAX:
             raise refusal
         await move_to_loop()
         try:

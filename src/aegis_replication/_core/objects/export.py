@@ -14,9 +14,6 @@ MAGIC: Final = b"AEGISOBJ"
 _HEAD: Final = MAGIC + b"\x01"  # format 1
 _CHECKSUM_BYTES: Final = 4
 
-PARTIAL_IMPORT: Final = "all objects were imported except"
-"""The words by which a client recognizes the error of an import that has merged the other objects."""
-
 
 def encode_export(pieces: list[Piece]) -> bytes:
     """Return a whole copy as an export."""

@@ -82,7 +82,9 @@ class _SlowClient:
 def _encode_handshake(tls: Tls | None) -> bytes:
     """Return the first message of a client."""
     if tls is None:
-        return wire.encode_hello(wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST))
+        return wire.encode_hello(
+            wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, features=wire.READS_MARKED_REFUSALS)
+        )
     outgoing = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         Credentials(tls).current().dialing.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
