@@ -33,6 +33,26 @@ BANNED_METHODS = {
 # Only a file with one of these words is parsed.
 SUSPECT_WORDS = {*BANNED_MODULES, *BANNED_CALLS, *(name for _, name in BANNED_METHODS), "hash", "shell"}
 
+FRAME_READERS = re.compile(
+    r"\b(_current_frames|(walk|extract)_(stack|tb)|StackSummary|get(argvalues|innerframes|outerframes|frameinfo)"
+    r"|inspect\.trace|get_stack|(tb|cr|gi|ag)_frame|tb_next|f_(back|code|globals|locals))\b"
+)
+FILES_THAT_READ_FRAMES = {
+    "_base/handler_errors.py": "Python leaves no other trace of a signal handler's exception",
+    "_base/tracebacks.py": "frees memory",
+    "_server/engines/slow_tasks.py": "reports",
+    "_server/node/blocking_methods.py": "reports",
+    "_server/shared_process.py": "reports",
+    "state_machine/own.py": "reports",
+}
+
+
+def test_only_the_listed_files_read_stack_frames() -> None:
+    """Frames change with Python's version and with a library's internals. Decide by a rule that a user can predict."""
+    readers = [path for path in FILES if FRAME_READERS.search(path.read_text(encoding="utf-8"))]
+
+    assert {path.relative_to(SOURCE / "aegis_replication").as_posix() for path in readers} == {*FILES_THAT_READ_FRAMES}
+
 
 def test_source_has_no_banned_call() -> None:
     found = [

@@ -1,10 +1,12 @@
 """Programs that start tests in their own way, or only seem to."""
 
+import atexit
 import sys
 from unittest.mock import Mock
 
 import django
 import pytest
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility, execute_from_command_line
 from django.db.backends.signals import connection_created
@@ -24,6 +26,7 @@ RUNNERS = ("django.test.runner", "django.core.management.commands.test")
 def own_command(monkeypatch):
     """Make the process look like `python -m shop test`."""
     monkeypatch.setattr(sys, "argv", ["/lib/shop/__main__.py", "test"])
+    monkeypatch.setattr(atexit, "register", Mock())
     for name in (*RUNNERS, "django.core.management.commands.testserver"):
         monkeypatch.delitem(sys.modules, name, raising=False)
 
@@ -52,6 +55,7 @@ def test_command_named_test_that_has_a_runner_gets_the_tests_database(sign, tmp_
 @pytest.mark.usefixtures("own_command")
 def test_module_that_djangos_command_line_loads_gets_the_tests_database(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTEST_VERSION")
+    monkeypatch.setattr(apps, "ready", False)
     clients = []
     monkeypatch.setattr(django, "setup", lambda: clients.append(client()))
     monkeypatch.setattr(ManagementUtility, "fetch_command", Mock())
@@ -61,6 +65,23 @@ def test_module_that_djangos_command_line_loads_gets_the_tests_database(tmp_path
 
         monkeypatch.setitem(sys.modules, RUNNERS[1], Mock())
         assert clients == [client_for("memory://")]
+
+
+@pytest.mark.usefixtures("own_command")
+@pytest.mark.parametrize("command", [None, RUNNERS[1], "shop.management.commands.test"])
+def test_client_from_djangos_setup_is_reported_at_the_exit_unless_a_test_command_has_followed(
+    command, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.delenv("PYTEST_VERSION")
+    with override_settings(AEGIS_LOCATION=tmp_path), monkeypatch.context() as during_setup:
+        during_setup.setattr(apps, "ready", False)
+        client()
+    if command:
+        monkeypatch.setitem(sys.modules, command, Mock())
+
+    atexit.register.call_args.args[0]()
+
+    assert ("its writes are lost" in caplog.text) == (command is None)
 
 
 def test_connection_to_a_test_database_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch):
