@@ -11,9 +11,10 @@ from aegis_replication._base.histogram import Histogram
 
 
 class _PerThread(threading.local):
-    """The check behind `is_abandoned`. It returns False unless a `TimedThread` has set its own."""
+    """What a `TimedThread` sets for itself. In any other thread, `is_abandoned` returns False."""
 
     is_abandoned: Callable[[], bool] = bool
+    timed: TimedThread | None = None  # this thread, if it is one
 
 
 _per_thread: Final = _PerThread()
@@ -35,18 +36,18 @@ class TimedThread(threading.Thread):
         """Run the thread's target, in which `is_abandoned` answers for this thread."""
         # With a coarse clock, the next task may begin at an equal time, but that is another object.
         _per_thread.is_abandoned = lambda: self.abandoned_at is self.progressed_at
+        _per_thread.timed = self
         super().run()
 
 
 def record_handler(began_at: float) -> None:
     """Record that a handler, which this thread has called at `began_at`, has ended."""
-    thread = threading.current_thread()
-    if isinstance(thread, TimedThread) and thread.handler_durations is not None:
+    if (thread := _per_thread.timed) and thread.handler_durations is not None:
         thread.progressed_at = system_time()
         thread.handler_durations.observe(thread.progressed_at - began_at)
 
 
 def record_progress() -> None:
     """Record that this thread's task isn't stuck, because a method of the engine has returned."""
-    if isinstance(thread := threading.current_thread(), TimedThread):
+    if thread := _per_thread.timed:
         thread.progressed_at = system_time()
