@@ -1,6 +1,6 @@
 """Makes the golden calls of an engine's methods: each request as it is sent, and its result as the log records it.
 
-python -m tests.golden.make_method_calls tests/golden/method-calls-16.json
+python -m tests.golden.make_method_calls tests/golden/method-calls-17.json
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from pydantic import BaseModel, Field
 
 import aegis_replication as aegis
 from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.sqlite import SQLiteEngine
 from aegis_replication.state_machine._request_codecs import encode_request
 from aegis_replication.storage_engine import Command, handles
@@ -66,10 +67,10 @@ CALLS = {
 }
 
 
-async def make_calls(directory: Path) -> dict[str, dict[str, Any]]:
+async def make_calls(directory: Path, entry_format: int = FORMAT_HIGHEST) -> dict[str, dict[str, Any]]:
     """Return the bytes of each call's request, and the data of its recording."""
     with patch.object(Snapshots, "make_due"):  # the stop would shorten the log
-        async with aegis.open(directory, state_machine=Shop) as db:
+        async with aegis.open(directory, state_machine=Shop, format_highest=entry_format) as db:
             for request, _ in CALLS.values():
                 await db.call(request)
     entries = entries_after_snapshots(directory)[1]

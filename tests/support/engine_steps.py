@@ -3,8 +3,9 @@
 from contextlib import contextmanager
 
 from aegis_replication._client.own_calls import own_call
+from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import transaction_id
-from aegis_replication.state_machine.commands import SESSION_BYTES, Batch
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, encode_command
 from tests.support.storage_engines import Add, SqliteTally, Tally
 
 SESSION = bytes(SESSION_BYTES)
@@ -42,3 +43,11 @@ async def shards_of(db):
 
 async def send(db, shard, step, timeout=30):
     return await db._dispatcher.key_router.groups[shard].write(step, None, timeout)
+
+
+def send_in_session(db, shard, sequence, body, session=SESSION, timeout=30):
+    """Send a command at once, and return the future of its encoded result. It acknowledges no earlier result."""
+    router = db._dispatcher.key_router.groups[shard].router
+    call = router.new_call(wire.COMMAND, body, encode_command(session, sequence, min(sequence, 1), body), timeout)
+    router.send(call)
+    return call.future
