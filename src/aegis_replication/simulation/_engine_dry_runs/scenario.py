@@ -30,7 +30,7 @@ class _Partitions(faults.SplitFaults):
 class DryRunScenario(EngineSplitRun):
     """Clients send failing commands while a leader is isolated, and during one split with a further partition."""
 
-    counted = ("isolate", "reply_lost", "leader_isolated", "command_refused", "session_expired")
+    counted: tuple[str, ...] = ("isolate", "reply_lost", "leader_isolated", "command_refused", "session_expired")
 
     def __init__(self, seed: int, options: Options) -> None:
         random = Random(f"{seed}/engine dry runs")

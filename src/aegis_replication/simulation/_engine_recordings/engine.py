@@ -84,7 +84,8 @@ class Tape:
             if luck < _RAISED_SHARE:
                 raise ValueError(f"{UNLUCKY} {command.call} {draw}")
             return Failure(FAILED, (UNLUCKY, f"{UNLUCKY} {command.call} {draw}"))
-        if type(result := engine.handlers[type(command)](command)) is Failure:
+        result: Any = engine.handlers[command.__class__](command)
+        if type(result) is Failure:
             return result
         engine.state.ticks += draw
         return result and {**result, str(draw): ()}

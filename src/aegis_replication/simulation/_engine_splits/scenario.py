@@ -36,7 +36,7 @@ class EngineSplitRun(Run):
     In every other group of eight, the engines split online.
     """
 
-    counted = (
+    counted: tuple[str, ...] = (
         *faults.FAULT_COUNTERS,
         *("reply_lost", "call_rerouted", "query_waited", "committed_across_shards"),
         *("batch_divided_again", "misrouted_refused", "misplaced_note_kept"),
