@@ -23,11 +23,15 @@ _SLOW_SECONDS_MAX: Final = 1.0  # several election timeouts
 
 
 class SimulatedTasks:
-    """A TaskRunner. Each task takes effect at one moment, with a random delay before it and another after it."""
+    """A TaskRunner. Each task takes effect at one moment, with a random delay before it and another after it.
+
+    If the first delay of a writer's task is short, a turn may await it, and it then takes no time.
+    """
 
     slow_share = 0.005  # of the delays
     command_seconds = 0.0  # by which each batch of commands takes longer
     reader_seconds = 0.0  # for which each task of a reader goes on after it has read the state
+    quick_seconds = 0.001  # a turn may await a writer's task whose first delay is shorter, as half of them are
     is_batching = True  # whether a batch may hold several entries
 
     def __init__(
@@ -39,6 +43,8 @@ class SimulatedTasks:
         self._whole_of: dict[MachineTask, MachineTask] = {}  # for each task that stands for one item of another
         self._batch_clock_ms = 0.0
         self._held: Purpose | None = None
+        self._quick: tuple[MachineTask, float] | None = None  # a writer's last quick task, with its `taken_ms`
+        self._awaited: set[MachineTask] = set()  # those that have run within a turn, until their delay is over
 
     @contextmanager
     def held(self, purpose: Purpose) -> Iterator[None]:
@@ -81,7 +87,18 @@ class SimulatedTasks:
             self._checker.on_started(task, beside)
             self._running[task] = self._loop.time()
             extra_seconds = self.command_seconds if task.purpose is Purpose.COMMAND else 0.0
-            self._loop.call_later(self._draw_seconds(task) + extra_seconds, self._run, task, taken_ms)
+            seconds = self._draw_seconds(task) + extra_seconds
+            self._loop.call_later(seconds, self._run_later, task, taken_ms)
+            if lane == "writer" and seconds < self.quick_seconds:
+                self._quick = task, taken_ms
+
+    def await_quick_write(self) -> list[MachineTaskDone]:
+        """Run a writer's quick task that hasn't begun yet within the turn, and return its answer."""
+        quick, self._quick = self._quick, None
+        if quick is None or quick[0].purpose is self._held:
+            return []
+        self._awaited.add(quick[0])
+        return [self._end(self._run(*quick))]
 
     def _draw_seconds(self, task: MachineTask) -> float:
         usual = 0.05 if task.lane == "copier" else 0.002
@@ -93,10 +110,19 @@ class SimulatedTasks:
             self._batch_clock_ms += 1000.0 * _SLOW_SECONDS_MAX
         return self._batch_clock_ms
 
-    def _run(self, task: MachineTask, taken_ms: float) -> None:
-        if task.purpose is self._held:
-            self._loop.call_later(_HELD_POLL_SECONDS, self._run, task, taken_ms)
-            return
+    def _run_later(self, task: MachineTask, taken_ms: float) -> None:
+        if self._quick is not None and self._quick[0] is task:
+            self._quick = None
+        if task in self._awaited:
+            self._awaited.remove(task)
+        elif task.purpose is self._held:
+            self._loop.call_later(_HELD_POLL_SECONDS, self._run_later, task, taken_ms)
+        else:
+            event = self._run(task, taken_ms)
+            extra_seconds = self.reader_seconds if task.threads[0] == "reader" else 0.0
+            self._loop.call_later(self._draw_seconds(task) + extra_seconds, lambda: self._answer([self._end(event)]))
+
+    def _run(self, task: MachineTask, taken_ms: float) -> MachineTaskDone:
         self._checker.before_run(task)
         task.threaded.clock_ms = self._read_batch_clock
         try:
@@ -106,16 +132,15 @@ class SimulatedTasks:
         except Exception as error:
             event = MachineTaskDone(task.group, task, taken_ms, error=error)
         self._checker.after_run(event)
-        extra_seconds = self.reader_seconds if task.threads[0] == "reader" else 0.0
-        self._loop.call_later(self._draw_seconds(task) + extra_seconds, self._end, event)
+        return event
 
-    def _end(self, event: MachineTaskDone) -> None:
+    def _end(self, event: MachineTaskDone) -> MachineTaskDone:
         self._running.pop(task := event.task)
         self._start_next(task.group, *task.threads)
         if task.items:
             outcome = task.items[0], event.value, event.error
             event = MachineTaskDone(task.group, self._whole_of.pop(task), event.taken_ms, [outcome])
-        self._answer([event])
+        return event
 
     async def close(self, group: GroupId | None = None) -> None:
         """Drop the waiting tasks of `group`, and wait for the running ones."""

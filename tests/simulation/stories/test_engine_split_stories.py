@@ -86,6 +86,7 @@ class Story:
 @pytest.fixture
 def story(monkeypatch: pytest.MonkeyPatch) -> Story:
     monkeypatch.setattr(_machine_tasks.SimulatedTasks, "slow_share", 0.0)
+    monkeypatch.setattr(_machine_tasks.SimulatedTasks, "quick_seconds", 0.0)  # stories step in between two tasks
     monkeypatch.setattr(_machine_tasks, "_STUCK_SECONDS", inf)
     return Story()
 
