@@ -121,6 +121,7 @@ def history(seed, faults=FAULTS, lengths=(16, 32, 64), request_share=0.1, *, ski
         stack.enter_context(patch.object(ReplicaState, "draw_election_deadline", fixed_deadline))
         if not skips_turns:
             stack.enter_context(patch.object(PlacedReplica, "skip_turn", lambda *_: False))
+            stack.enter_context(patch.object(PlacedReplica, "acknowledge_without_turn", lambda *_: False))
             stack.enter_context(patch.object(without_turn, "may_begin_round", lambda *_: False))
             stack.enter_context(patch.object(without_turn, "take_reply", lambda *_: None))
         if seed % 2:
@@ -143,6 +144,23 @@ def history(seed, faults=FAULTS, lengths=(16, 32, 64), request_share=0.1, *, ski
 def test_cluster_that_skips_turns_behaves_like_one_that_takes_them(seed):
     for skipping, taking in zip(history(seed, skips_turns=True), history(seed, skips_turns=False), strict=True):
         assert skipping == taking
+
+
+def test_calm_followers_acknowledge_a_flush_without_collect(monkeypatch):
+    story = Story(3, 1)
+    story.rest()
+    collect, collects = Replica.collect, Counter()
+    monkeypatch.setattr(
+        Replica, "collect", lambda replica, out: collects.update([replica.node]) or collect(replica, out)
+    )
+
+    story.put(b"key", b"value")
+
+    followers = story.cores.keys() - {leader := story.leader(SHARD)}
+    assert [collects[each] for each in followers] == [1, 1], "only for the append"
+    assert {each.match for each in internal.followers(story.raft(leader)).values()} == {
+        story.raft(leader).log.last_index
+    }
 
 
 def test_leader_with_a_full_disk_looks_for_a_successor_equally_often():
