@@ -108,7 +108,8 @@ class TurnTimer:
         """Schedule the call for `due_seconds`, unless the timer is armed for an earlier time."""
         now = self._now()
         if self._handle is not None:
-            if self._due_seconds <= due_seconds + TOLERANCE_SECONDS and not self.is_stuck(now):
+            is_in_time = self._due_seconds <= due_seconds + TOLERANCE_SECONDS
+            if is_in_time and (now <= self._due_seconds or not self.is_stuck(now)):
                 return
             self._handle.cancel()
         # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
