@@ -57,6 +57,27 @@ def test_new_order_discards_the_sizing_of_the_last_one():
     assert leader.splitter.failed_order == 0
 
 
+@pytest.mark.parametrize("news", ["applied entry", "order"])
+def test_splitter_rests_during_a_write_until_it_is_applied_or_a_split_is_ordered(news):
+    leader = Leader(split_bytes=10_000, strategy="range")
+    replica = leader.splitter._replica
+    leader.advance()
+    replica.applied = replica.commands.applied = 2
+    replica.raft.log.last_index = 3
+    leader.advance()
+
+    replica.now_ms += 60_000  # the pause after the first sizing is over
+    leader.advance()
+    assert leader.sizings == 1
+
+    if news == "order":
+        leader.catalog = Leader(SplitOrder(7), strategy="range").catalog
+    else:
+        replica.applied = replica.commands.applied = 3
+    leader.advance()
+    assert leader.sizings == 2
+
+
 def test_order_waits_until_the_revision_is_lifted():
     leader = Leader(SplitOrder(7), needs_lift=True)
 
