@@ -60,6 +60,8 @@ class _Checker(InvariantChecker):
 class _Host(Host):
     """A machine that boots anew after a power cut."""
 
+    awaits_tasks = False  # that would change the runs of the few seeds that find the rarest mutants
+
     boot_notes: dict[NodeId, int]
 
     def _end_process(self, losing: Losing) -> None:
