@@ -38,6 +38,7 @@ _FAULTS_OF_STRUCTURE: Final = "*** in database", "wrong # of entries"  # the che
 _LACK_OF_ROOM: Final = sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_WRITE
 _FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT, errno.EFBIG
 _COMMITS: Final = slice(8, 12)  # `iChange` in the WAL's index: https://sqlite.org/walformat.html
+_PAGES: Final = slice(20, 24)  # likewise, the size of the database after the last commit
 
 
 class SQLiteHealth(FileHealth):
@@ -80,7 +81,7 @@ class SQLiteHealth(FileHealth):
         if is_edited:
             self.note_edit(f"its {ENGINE_FILE} was changed while the node was stopped")
         file, self._inodes = self._opened.enter_context(FileIO(f"{self._path}-shm")), self._find_inodes()
-        self._index = self._opened.enter_context(mmap(file.fileno(), _COMMITS.stop, access=ACCESS_READ))
+        self._index = self._opened.enter_context(mmap(file.fileno(), _PAGES.stop, access=ACCESS_READ))
         self._writer, self._commits, self._version = writer, self._read_commits(), _data_version(writer)
         self.look_for_edit()
         remove_seal(self._path)
@@ -111,6 +112,10 @@ class SQLiteHealth(FileHealth):
     def _read_commits(self) -> int:
         """Return the number of commits that the WAL's index has counted."""
         return int.from_bytes(self._index[_COMMITS], sys.byteorder)
+
+    def committed_pages(self) -> int:
+        """In the writer, after a commit with changes: return the database's size. A pragma would take four locks."""
+        return int.from_bytes(self._index[_PAGES], sys.byteorder)
 
     def after_commit(self) -> None:
         """In the writer: count its commit, unless that had no changes."""
