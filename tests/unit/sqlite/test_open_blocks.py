@@ -1,0 +1,94 @@
+"""A `with self.db:` that a suspended generator holds open ends with its handler."""
+
+from contextlib import ExitStack, suppress
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.sqlite._tape import as_format_16
+from tests.support.sqlite_replays import make_replicas, writer_of  # noqa: F401
+
+
+def block(db):
+    with db:
+        yield
+
+
+def block_in_a_stack(db):
+    with ExitStack() as stack:
+        stack.enter_context(db)
+        yield
+
+
+def add(db, value):
+    db.execute("insert into notes values (?)", [value])
+
+
+def count(db):
+    db.execute("insert into notes select count(*) from notes")
+
+
+def notes_after(replicas, handlers, convert=bytes):
+    replicas.replay(convert(replicas.record_run(handlers)[1]))
+    return [value for (value,) in writer_of(replicas.engines[2]).own("select v from notes")]
+
+
+@pytest.mark.parametrize("convert", [bytes, as_format_16])
+@pytest.mark.parametrize("error", [aegis.CommandFailed("Refused", ""), KeyError()])
+def test_handler_that_raises_beside_an_open_block_is_undone_whole(error, convert, make_replicas):  # noqa: F811
+    kept = []
+
+    def refuse(db):
+        add(db, "refused")
+        kept.append(block(db))
+        next(kept[0])
+        raise error
+
+    assert notes_after(make_replicas(), [count, refuse, count, lambda _: kept.pop().close(), count], convert) == [
+        0,
+        1,
+        2,
+    ]
+
+
+@pytest.mark.parametrize("suspended", [block, block_in_a_stack])
+def test_late_end_of_a_block_leaves_that_of_another_handler_alone(suspended, make_replicas):  # noqa: F811
+    kept = []
+
+    def leave_open(db):
+        kept.append(suspended(db))
+        next(kept[0])
+        add(db, "first")
+
+    def collect(db):
+        with db:
+            add(db, "second")
+            kept.pop().close()
+
+    assert notes_after(make_replicas(), [leave_open, collect]) == ["first", "second"]
+
+
+def test_block_of_a_generator_that_its_own_handler_closes_is_undone(make_replicas):  # noqa: F811
+    def handler(db):
+        add(db, "kept")
+        next(rows := block(db))
+        add(db, "undone")
+        rows.close()
+
+    assert notes_after(make_replicas(), [handler]) == ["kept"]
+
+
+@pytest.mark.parametrize("value", [1, None], ids=["inserted", "refused"])
+def test_size_of_a_command_counts_its_blocks_and_caught_errors(value, make_replicas):  # noqa: F811
+    def handler(db):
+        db.execute("create table strict (v not null)")
+        for _ in range(300):
+            with suppress(Exception), db, db, db:
+                db.execute("insert into strict values (?)", [value])
+
+    leader = (replicas := make_replicas()).engines[1]
+    with leader.dry_run():
+        db = writer_of(leader)
+        size_bytes, changes = db.record(lambda: (replicas.run_recorded(handler), db.accept(0))[1])
+
+    assert len(changes) < 1.1 * size_bytes
