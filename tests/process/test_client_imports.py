@@ -31,7 +31,7 @@ ALLOWED = {
     "_core.auth": "rules",
     "_core.consensus": "cluster_settings messages peer_info",
     "_core.coordination": "cursors feed recipes validity",
-    "_core.protocol": "admin backup_head management status wire",
+    "_core.protocol": "admin backup_head management previous_release status wire",
     "_core.engines.shards": "batches",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
