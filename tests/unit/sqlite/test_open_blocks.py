@@ -1,5 +1,6 @@
 """A `with self.db:` that a suspended generator holds open ends with its handler."""
 
+import gc
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -78,10 +79,64 @@ def test_block_of_a_generator_that_its_own_handler_closes_is_undone(make_replica
     assert notes_after(make_replicas(), [handler]) == ["kept"]
 
 
+@pytest.mark.parametrize("convert", [bytes, as_format_16])
+def test_block_is_undone_whole_although_one_within_it_is_open(convert, make_replicas):  # noqa: F811
+    def handler(db):
+        with suppress(KeyError), db:
+            add(db, "undone")
+            next(rows := block(db))
+            raise KeyError
+        add(db, "fallback")
+        rows.close()
+
+    assert notes_after(make_replicas(), [handler], convert) == ["fallback"]
+
+
+@pytest.mark.parametrize("convert", [bytes, as_format_16])
+def test_handler_may_release_its_own_savepoint_around_an_open_block(convert, make_replicas):  # noqa: F811
+    kept = []
+
+    def handler(db):
+        db.execute("savepoint mine")
+        kept.append(block(db))
+        next(kept[0])
+        add(db, "kept")
+        db.execute("release mine")
+
+    assert notes_after(make_replicas(), [handler, count], convert) == ["kept", 1]
+
+
+def test_garbage_collector_undoes_nothing(make_replicas):  # noqa: F811
+    def handler(db):
+        cycle = [block(db)]
+        cycle.append(cycle)
+        next(cycle[0])
+        add(db, "kept")
+        del cycle
+        gc.collect(0)
+
+    gc.collect(0)  # so that no collection moves the cycle to an older generation
+    assert notes_after(make_replicas(), [handler]) == ["kept"]
+
+
+def test_wrapper_of_the_connection_can_end_a_block(make_replicas):  # noqa: F811
+    def handler(db):
+        add(db, "kept")
+        db.__enter__()
+        add(db, "undone")
+        db.__exit__(KeyError, KeyError(), None)
+
+    assert notes_after(make_replicas(), [handler]) == ["kept"]
+
+
+@pytest.mark.parametrize("convert", [bytes, as_format_16])
+@pytest.mark.parametrize("texts", [0, 300])
 @pytest.mark.parametrize("value", [1, None], ids=["inserted", "refused"])
-def test_size_of_a_command_counts_its_blocks_and_caught_errors(value, make_replicas):  # noqa: F811
+def test_size_of_a_command_counts_its_blocks_and_caught_errors(value, texts, convert, make_replicas):  # noqa: F811
     def handler(db):
         db.execute("create table strict (v not null)")
+        for number in range(texts):
+            db.execute(f"delete from notes -- {number}")
         for _ in range(300):
             with suppress(Exception), db, db, db:
                 db.execute("insert into strict values (?)", [value])
@@ -91,4 +146,4 @@ def test_size_of_a_command_counts_its_blocks_and_caught_errors(value, make_repli
         db = writer_of(leader)
         size_bytes, changes = db.record(lambda: (replicas.run_recorded(handler), db.accept(0))[1])
 
-    assert len(changes) < 1.1 * size_bytes
+    assert len(convert(changes)) < 1.1 * size_bytes

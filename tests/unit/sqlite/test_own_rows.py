@@ -8,11 +8,12 @@ import uuid
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.sqlite._blocks import OF_HANDLER
 from aegis_replication.sqlite._shards import expression_parser
 from aegis_replication.sqlite._shards.confinement import Confinement
 from aegis_replication.sqlite._shards.declaration import Placement
 from aegis_replication.sqlite._shards.syntax import DEPTH_MAX
-from aegis_replication.sqlite._tape import ENTER, LEAVE, read_recording
+from aegis_replication.sqlite._tape import read_recording
 from tests.support import variants
 from tests.support.keyed_sql import Pair, Read, ReadAll, Shard, Write, WriteAll, declared
 from tests.support.sqlite_clusters import _engines_in_virtual_time, in_virtual_time, running  # noqa: F401
@@ -437,7 +438,7 @@ def test_recording_holds_only_the_handlers_own_statements(tmp_path):
     with filled(tmp_path, "ann", "bob") as shard:
         shard(Write("ann", lambda engine: [engine.db.execute(each).rowcount for each in statements]))
 
-        assert read_recording(shard.recording).texts == [ENTER, *statements, LEAVE]
+        assert read_recording(shard.recording).texts == [OF_HANDLER.enter, *statements, OF_HANDLER.leave]
         assert shard.plainly("select id, body from notes where n > 2") == [(5, "5")]
 
 
