@@ -236,6 +236,27 @@ def test_interrupted_recovery_can_be_repeated(root, monkeypatch):
 
 
 @pytest.mark.long
+def test_recovery_that_is_repeated_after_a_torn_write_supersedes_the_old_cluster(root, monkeypatch):
+    write = DirectoryStorage.write
+
+    def write_only_the_hard_state(storage, writes, **options):
+        write(storage, [LogWrite(each.group, 0, hard_state=each.hard_state) for each in writes], **options)
+        raise KeyboardInterrupt
+
+    old_origin = int(read_survivor(root / "n1").origin, 16)
+    monkeypatch.setattr(DirectoryStorage, "write", write_only_the_hard_state)
+    with pytest.raises(KeyboardInterrupt):
+        recovered(root / "n1", seed=1)
+    monkeypatch.undo()
+
+    recovered(root / "n1", seed=2)
+
+    with closing(DirectoryStorage.open(root / "n1")) as storage:
+        (found,) = storage.recover().values()
+    assert recovering.configuration_of(found).superseded_origins == (old_origin,)
+
+
+@pytest.mark.long
 def test_recovery_rejects_a_running_node(root):
     async def main():
         async with LocalCluster(3, directory=root):
