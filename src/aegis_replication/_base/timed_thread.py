@@ -11,7 +11,7 @@ from aegis_replication._base.histogram import Histogram
 
 
 class _PerThread(threading.local):
-    """What a `TimedThread` sets for itself. In any other thread, `is_abandoned` returns False."""
+    """The thread-local state of a `TimedThread`. In any other thread, `is_abandoned` returns False."""
 
     is_abandoned: Callable[[], bool] = bool
     timed: TimedThread | None = None  # this thread, if it is one

@@ -1,4 +1,4 @@
-"""What release 0.11.0 sends and expects as mere text, where later releases have a status, a code or a field.
+"""Translates between the texts of release 0.11.0 and the statuses, codes and fields that replace them.
 
 No other code acts on the wording of our own errors. The words here are those of 0.11.0, whatever today's messages say.
 Delete this module and the bit READS_MARKED_REFUSALS once 0.11.0 is no longer the previous release.
