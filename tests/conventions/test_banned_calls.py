@@ -43,6 +43,7 @@ FILES_THAT_READ_FRAMES = {
     "_server/engines/slow_tasks.py": "reports",
     "_server/node/blocking_methods.py": "reports",
     "_server/shared_process.py": "reports",
+    "contrib/django/_settings.py": "Django leaves no other trace that its command line has begun the setup",
     "state_machine/own.py": "reports",
 }
 

@@ -1,8 +1,8 @@
 """Recognizes the exceptions of signal handlers, which `transact` must not retry.
 
-This is the only code that decides by stack frames. The manual promises that such an exception ends `transact` and stops
-a worker, whatever its type, and only its traceback tells it from one of the program's own. `interruptions` says why the
-handlers aren't wrapped instead.
+This code decides by stack frames. The manual promises that such an exception ends `transact` and stops a worker,
+whatever its type, and only its traceback tells it from one of the program's own. `interruptions` says why the handlers
+aren't wrapped instead.
 """
 
 import signal

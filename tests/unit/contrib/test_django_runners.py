@@ -1,6 +1,5 @@
 """Programs that start tests in their own way, or only seem to."""
 
-import atexit
 import sys
 from unittest.mock import Mock
 
@@ -26,7 +25,6 @@ RUNNERS = ("django.test.runner", "django.core.management.commands.test")
 def own_command(monkeypatch):
     """Make the process look like `python -m shop test`."""
     monkeypatch.setattr(sys, "argv", ["/lib/shop/__main__.py", "test"])
-    monkeypatch.setattr(atexit, "register", Mock())
     for name in (*RUNNERS, "django.core.management.commands.testserver"):
         monkeypatch.delitem(sys.modules, name, raising=False)
 
@@ -55,7 +53,6 @@ def test_command_named_test_that_has_a_runner_gets_the_tests_database(sign, tmp_
 @pytest.mark.usefixtures("own_command")
 def test_module_that_djangos_command_line_loads_gets_the_tests_database(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTEST_VERSION")
-    monkeypatch.setattr(apps, "ready", False)
     clients = []
     monkeypatch.setattr(django, "setup", lambda: clients.append(client()))
     monkeypatch.setattr(ManagementUtility, "fetch_command", Mock())
@@ -68,20 +65,12 @@ def test_module_that_djangos_command_line_loads_gets_the_tests_database(tmp_path
 
 
 @pytest.mark.usefixtures("own_command")
-@pytest.mark.parametrize("command", [None, RUNNERS[1], "shop.management.commands.test"])
-def test_client_from_djangos_setup_is_reported_at_the_exit_unless_a_test_command_has_followed(
-    command, tmp_path, monkeypatch, caplog
-):
+def test_module_that_an_own_command_named_test_loads_is_refused(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTEST_VERSION")
-    with override_settings(AEGIS_LOCATION=tmp_path), monkeypatch.context() as during_setup:
-        during_setup.setattr(apps, "ready", False)
+    monkeypatch.setattr(apps, "ready", False)
+
+    with override_settings(AEGIS_LOCATION=tmp_path), pytest.raises(ImproperlyConfigured, match="writes would be lost"):
         client()
-    if command:
-        monkeypatch.setitem(sys.modules, command, Mock())
-
-    atexit.register.call_args.args[0]()
-
-    assert ("its writes are lost" in caplog.text) == (command is None)
 
 
 def test_connection_to_a_test_database_closes_an_earlier_client_for_the_real_data(tmp_path, monkeypatch):
