@@ -275,6 +275,21 @@ async def test_the_operator_chooses_among_three_different_copies(tmp_path, place
 
 
 @in_virtual_time
+async def test_the_alarm_ends_with_the_comparison_after_a_chosen_copy_has_spread(tmp_path):
+    """A replica that learns of the choice from a request for a digest must answer that, or the leader would wait."""
+    async with running(size=3, directory=tmp_path) as (cluster, db):
+        *wrong, right = await fill(cluster, db)
+        for node in wrong:
+            damage(tmp_path, node, node)
+        await until(lambda: "no majority agrees" in alarm(cluster))
+
+        await db.choose_copy(right)
+        await asyncio.sleep(1.5)  # three comparisons, and half of their timeout
+
+        assert not alarm(cluster)
+
+
+@in_virtual_time
 async def test_choosing_a_copy_is_refused_while_none_differs():
     async with running(size=3) as (cluster, db):
         leader, follower, _ = await fill(cluster, db)
