@@ -27,7 +27,7 @@ def quoted_log_lines(page: str) -> list[str]:
     passages = re.split(r"\n\n(?!- )|\n(?=\|)", re.sub(r"```.*?```", "", page, flags=re.DOTALL))
     about_logs = [" ".join(passage.split()) for passage in passages if re.search(r"\blogs\b", passage)]
     quotes = [quote for passage in about_logs for _, quote in re.findall(r'([`"])(.+?)\1', passage)]
-    return [quote for quote in quotes if re.match(r"(?!aegis |python )[a-z']+ [a-z]", quote)]
+    return [quote for quote in quotes if re.match(r"(?!aegis |make |python )[a-z']+ [a-z]", quote)]
 
 
 @pytest.mark.long

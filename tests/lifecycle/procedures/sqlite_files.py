@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import aegis_replication as aegis
+from aegis_replication._base.sqlite_files import ENGINE_FILE
 from aegis_replication.errors import Unavailable
 from tests.lifecycle.canary import Canary
 from tests.lifecycle.nodes import Node
@@ -44,6 +45,7 @@ async def damage_files(op: Operator) -> None:
     if not await _harm(op, canary, harmed):
         return
     op.begin("Wait until the files have healed", harmed[0])
+    first_event = len(op.record.events)
     for node in harmed:
         op.nodes.start(node)
     if len(harmed) == 1 and not op.sharding and op.random.random() < 0.5:  # a leader's file is the one that is copied
@@ -57,7 +59,9 @@ async def damage_files(op: Operator) -> None:
     await op.insist(HEALS, partial(_require_intact, op, canary))
     await op.wait_for_health()
     op.rows.unreadable = set()
-    if 2 * len(harmed) > len(voters) and {*harmed} <= {*holders(op, canary)}:
+    # A node that lags may get an ordinary snapshot before it has read the damaged page, and then sets nothing aside.
+    aware = [node for node in harmed if _has_logged_flaw(op.record.events[first_event:], canary, node)]
+    if 2 * len(aware) > len(voters) and {*harmed} <= {*holders(op, canary)}:
         await op.ask(MAJORITY_ALARM, _require_alarm)
     await delete_copies(op)
 
@@ -83,6 +87,10 @@ async def _harm(op: Operator, canary: Canary, nodes: list[Node]) -> bool:
 
 def _is_sealed(file: Path) -> bool:
     return Path(f"{file}-seal").exists()
+
+
+def _has_logged_flaw(events: list[str], canary: Canary, node: Node) -> bool:
+    return any(f" group={canary.group} node={node.name} " in line and ENGINE_FILE in line for line in events)
 
 
 async def _check_export(op: Operator, canary: Canary) -> None:
