@@ -81,8 +81,11 @@ def write_new_log(files: Files, old: SegmentFiles, groups: Mapping[GroupId, Reco
         for number, group in groups.items():
             if group.snapshot is not None:
                 wal.append_value(RecordType.BASE, BaseBody(number, *group.base, False, group.snapshot))
-            wal.append_value(RecordType.HARD_STATE, HardStateBody.of(number, group.hard_state))
             for entry in group.entries:  # carried, so that an unfinished new log truncates nothing in the old one
                 wal.append_record(RecordType.FRAME, entry.frame, frame_checksum(entry.frame), CARRIED)
+        wal.write((), durable=True)
+        # Last, because a hard state replaces the old cluster id. A repeated cut must find that id in an entry.
+        for number, group in groups.items():
+            wal.append_value(RecordType.HARD_STATE, HardStateBody.of(number, group.hard_state))
         wal.write((), durable=True)
         wal.write_mark()

@@ -244,3 +244,4 @@ def test_interrupted_cut_loses_nothing_more(losing):
 
         assert (commands(found[DATA_GROUP]), len(found[OWN_GROUP].entries)) == ([*range(4, 20)], LAST), call
         assert configuration_of(found[DATA_GROUP]).needs_lift, call
+        assert ORIGIN in configuration_of(found[DATA_GROUP]).superseded_origins, call
