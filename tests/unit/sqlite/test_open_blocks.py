@@ -1,6 +1,7 @@
 """A `with self.db:` that a suspended generator holds open ends with its handler."""
 
 import gc
+import sqlite3
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -104,6 +105,56 @@ def test_handler_may_release_its_own_savepoint_around_an_open_block(convert, mak
         db.execute("release mine")
 
     assert notes_after(make_replicas(), [handler, count], convert) == ["kept", 1]
+
+
+def exhaust_an_older_generator(db, error):
+    next(rows := block(db))
+    with db:
+        add(db, "half")
+        assert [*rows] == []
+        raise error
+
+
+def outlive_the_outer_block(db, error):
+    def job():
+        with db:
+            yield
+            add(db, "half")
+            raise error
+
+    with db:
+        next(steps := job())
+    next(steps)
+
+
+def push_the_end_late(db, error):
+    with ExitStack() as stack:
+        stack.push(db.__enter__())
+        with db:
+            add(db, "half")
+        raise error
+
+
+OVERLAPS = [exhaust_an_older_generator, outlive_the_outer_block, push_the_end_late]
+
+
+@pytest.mark.parametrize("overlap", OVERLAPS)
+def test_handler_is_undone_whole_if_it_catches_the_error_of_a_block_that_has_ended_early(overlap, make_replicas):  # noqa: F811
+    def handler(db):
+        with suppress(KeyError):
+            overlap(db, KeyError())
+
+    (_, error), _ = (replicas := make_replicas()).record(handler)
+
+    assert (type(error), "can't be undone" in str(error)) == (sqlite3.ProgrammingError, True)
+    assert notes_after(replicas, [count, handler, count]) == [0, 1]
+
+
+@pytest.mark.parametrize("overlap", OVERLAPS)
+def test_error_of_a_block_that_has_ended_early_reaches_the_caller(overlap, make_replicas):  # noqa: F811
+    error = KeyError()
+
+    assert make_replicas().record(lambda db: overlap(db, error))[0] == ("raises", error)
 
 
 def test_garbage_collector_undoes_nothing(make_replicas):  # noqa: F811
