@@ -19,6 +19,12 @@ class Savepoint(NamedTuple):
     undo: str
 
 
+class Block:
+    """One `with self.db:`. Its `number` is 0 until it begins, and then higher than that of any earlier one."""
+
+    number = 0
+
+
 @cache
 def savepoint_at(depth: int) -> Savepoint:
     """Return the savepoint of a block within `depth - 1` others. That of a handler has the depth 0."""

@@ -127,15 +127,7 @@ def outlive_the_outer_block(db, error):
     next(steps)
 
 
-def push_the_end_late(db, error):
-    with ExitStack() as stack:
-        stack.push(db.__enter__())
-        with db:
-            add(db, "half")
-        raise error
-
-
-OVERLAPS = [exhaust_an_older_generator, outlive_the_outer_block, push_the_end_late]
+OVERLAPS = [exhaust_an_older_generator, outlive_the_outer_block]
 
 
 @pytest.mark.parametrize("overlap", OVERLAPS)
@@ -155,6 +147,29 @@ def test_error_of_a_block_that_has_ended_early_reaches_the_caller(overlap, make_
     error = KeyError()
 
     assert make_replicas().record(lambda db: overlap(db, error))[0] == ("raises", error)
+
+
+@pytest.mark.parametrize("overlap", OVERLAPS)
+def test_outer_block_undoes_one_that_has_ended_early(overlap, make_replicas):  # noqa: F811
+    def handler(db):
+        with suppress(KeyError), db:
+            overlap(db, KeyError())
+        add(db, "fallback")
+
+    assert notes_after(make_replicas(), [handler]) == ["fallback"]
+
+
+def test_end_that_is_pushed_after_its_block_has_begun_undoes_that_block(make_replicas):  # noqa: F811
+    def handler(db):
+        add(db, "kept")
+        with suppress(KeyError), ExitStack() as stack:
+            stack.push(db.__enter__())
+            add(db, "undone")
+            with db:
+                add(db, "undone too")
+            raise KeyError
+
+    assert notes_after(make_replicas(), [handler]) == ["kept"]
 
 
 def test_garbage_collector_undoes_nothing(make_replicas):  # noqa: F811
