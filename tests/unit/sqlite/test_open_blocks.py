@@ -159,6 +159,19 @@ def test_outer_block_undoes_one_that_has_ended_early(overlap, make_replicas):  #
     assert notes_after(make_replicas(), [handler]) == ["fallback"]
 
 
+@pytest.mark.parametrize("overlap", OVERLAPS)
+def test_only_the_failure_of_an_older_block_makes_up_for_one_that_has_ended_early(overlap, make_replicas):  # noqa: F811
+    def handler(db):
+        with db, suppress(KeyError):
+            overlap(db, KeyError())
+        with suppress(KeyError), db:
+            overlap(db, KeyError())
+
+    (_, error), _ = make_replicas().record(handler)
+
+    assert "can't be undone" in str(error)
+
+
 def test_end_that_is_pushed_after_its_block_has_begun_undoes_that_block(make_replicas):  # noqa: F811
     def handler(db):
         add(db, "kept")
